@@ -31,7 +31,6 @@ from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
 from countermand.agents.langgraph.threads.thread import (
     MERGED,
-    REMEMBERED,
     GraphThread,
     StartingCheckpoint,
     later_sagas_of,
@@ -443,10 +442,7 @@ class ThreadUpdater:
             await self.thread.clear_resume_value(caller)
             return False
 
-        resumed_by = without_repeats(*origin.saga_ref.resumed_by, *call_log.resumed_by)[-REMEMBERED:]
-        saga_ref = origin.saga_ref.model_copy(
-            update={"has_ended_turn": True, "resumed_by": resumed_by, "settled_calls": end.last_calls}
-        )
+        saga_ref = origin.saga_ref.model_copy(update={"has_ended_turn": True, "settled_calls": end.last_calls})
         if has_calls_within:
             saga_ref = saga_ref.model_copy(update={"committed_within": origin.checkpoint_id})
         await self.thread.revise_saga_ref(origin, saga_ref, call_log.dump_for_next_turn(end.paused, saga_id), caller)

@@ -24,6 +24,7 @@ from pydantic_core import to_jsonable_python
 from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.internals import AnyGraph, configured, with_runtime
+from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import branches
 from countermand.agents.langgraph.threads.previous_saga import is_open, is_over
 from countermand.agents.langgraph.threads.thread import CheckpointSagaRef, GraphThread, StartingCheckpoint
@@ -103,8 +104,8 @@ class RequestDeduplicator:
         transaction = self._transaction
         thread = self._thread
         request = await self._request(caller)
-        if thread and origin and await self._resumes(thread, origin.saga_ref, request, caller):
-            await self._resume_once(thread, origin.saga_ref, request, caller)
+        if thread and origin and await self._resumes(thread, origin, request, caller):
+            await self._resume_once(thread, origin, request, caller)
         elif request is not None:
             await transaction.claim(request, caller)
             if origin and origin.saga_ref.has_ended_turn:
@@ -140,15 +141,16 @@ class RequestDeduplicator:
         return IdempotentRequest(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
 
     async def _resumes(
-        self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
+        self, thread: GraphThread, origin: StartingCheckpoint, request: IdempotentRequest | None, caller: WaitingCaller
     ) -> bool:
         """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
         transaction = self._transaction
+        saga_ref = origin.saga_ref
         given = self._start.input
         if request is not None and saga_ref.has_ended_turn:
             # The next turn is a request of its own, whether its message comes as an answer or as new input.
             # Only the copy of an answer within an earlier turn is not.
-            return request.name in saga_ref.resumed_by
+            return request.name in await AnswerKeys(thread, origin).of_other_pauses(caller)
         answers_interrupt = getattr(given, "resume", None) is not None
         if answers_interrupt:
             return True
@@ -166,22 +168,22 @@ class RequestDeduplicator:
         return await thread.is_answered_by(given, caller) and await is_open(transaction, saga_ref)
 
     async def _resume_once(
-        self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
+        self, thread: GraphThread, origin: StartingCheckpoint, request: IdempotentRequest | None, caller: WaitingCaller
     ) -> None:
         """Detect a duplicate resume value, which must neither resume the next interrupt nor fork the thread."""
         transaction = self._transaction
         if self._start.input is None:
             # Such a run only continues, and has no answer that could count twice.
             return
-        names = await self._name_answer(thread, saga_ref, request, caller)
+        names = await self._name_answer(thread, origin.saga_ref, request, caller)
         if not names:
             return
 
-        earlier_answers = set(saga_ref.resumed_by)
-        remote = transaction.saga(saga_ref.saga)
+        earlier_answers = await AnswerKeys(thread, origin).of_other_pauses(caller)
+        remote = transaction.saga(origin.saga_ref.saga)
         progress = await remote.progress()
         if progress is not None:
-            # The saga has the names too, since a task can ask again without writing a checkpoint.
+            # A task can ask again at the same checkpoint. Only its saga knows which answers it has used there.
             earlier_answers.update(CallLog.of(progress).resumed_by)
         if earlier_answers.isdisjoint(names):
             return

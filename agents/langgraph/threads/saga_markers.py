@@ -77,7 +77,7 @@ class ThreadSagaMarkers:
             return
         if self._writing is None:
             saver = self._thread.saver
-            write = writer.call_in_background(saver.put, saver.aput, self._at, _new_marker(_FIRST), {"step": -1}, {})
+            write = writer.call_in_background(saver.put, saver.aput, self._at, new_marker(_FIRST), {"step": -1}, {})
             self._writing = asyncio.create_task(write)
         if not caller.blocks(writer):
             await asyncio.wait([self._writing], timeout=_BLOCKED_AFTER)
@@ -94,7 +94,7 @@ class ThreadSagaMarkers:
             self.was_alone = await self._newest(caller) in {None, self._at_begin}
             if writes_marker:
                 saver = self._thread.saver
-                await caller.call(saver.put, saver.aput, self._at, _new_marker(), {"step": -1}, {})
+                await caller.call(saver.put, saver.aput, self._at, new_marker(), {"step": -1}, {})
                 self._writer = None
         except Exception as problem:  # noqa: BLE001 - the saga has to end, also if the checkpointer is closed by now
             self.was_alone = False
@@ -106,7 +106,8 @@ class ThreadSagaMarkers:
         return markers[0].checkpoint["id"] if markers else None
 
 
-def _new_marker(marker_id: str = "") -> Checkpoint:
+def new_marker(marker_id: str = "") -> Checkpoint:
+    """Return an empty checkpoint whose id sorts before those of the graph's own."""
     marker = empty_checkpoint()
     # Ids are UUIDs that begin with 1 and sort by time. Applications that take a thread's newest checkpoint without
     # naming a namespace must not get a marker.

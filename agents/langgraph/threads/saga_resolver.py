@@ -32,6 +32,7 @@ from countermand.agents.langgraph.internals import (
     with_first_write,
     without_stale_resume_values,
 )
+from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
@@ -102,7 +103,6 @@ class SagaResolver:
         self._taint_store = taint_store
         # The interrupts that this run removed from the thread, by task id.
         self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
-        self._earlier_answers: list[str] = []
         # The id that a server, such as LangGraph's Agent Server, has given to the run.
         metadata = ensure_config().get("metadata", {}) | (start.config.get("metadata") or {})
         self._run_id = metadata.get("run_id")
@@ -179,6 +179,8 @@ class SagaResolver:
         saga_ref = self._next_saga_ref(before, fork)
         self.attach_saga_ref(saga_ref)
         transaction.check_open()
+        if origin and self._deduplicator.resumed_by:
+            await AnswerKeys(self.thread, origin).add(self._deduplicator.resumed_by, caller)
         if origin and self._has_own_saga_at(origin):
             await self.thread.revise_saga_ref(origin, saga_ref, {}, caller)
         await self._guard_remaining_effects(saga_ref)
@@ -252,8 +254,6 @@ class SagaResolver:
             if found.others and self._may_meet_saga:
                 fork.principal = await self._deduplicator.principal(caller)
                 await fork.leave(found, continues=self._is_resuming)
-                for saga_id in reversed(found.others):
-                    await self._remember_answers_of(saga_id)
                 for report in fork.undone:
                     caller.send(report_event(report))
                 self.since = newest
@@ -357,9 +357,6 @@ class SagaResolver:
                 check_tools(CallLog.of(progress), transaction.graph_tools)
 
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
-        if origin.is_unfinished and not saga_ref.has_ended_turn:
-            # A run that has stayed within one node has written no checkpoint with its answers.
-            await self._remember_answers_of(saga_ref.saga)
         for_input: list[tuple[SagaReport, str]] = []
         for report in news:
             notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
@@ -370,11 +367,6 @@ class SagaResolver:
                 caller.send(report_event(report))
         await self._notify(for_input, caller)
         return saga_ref
-
-    async def _remember_answers_of(self, saga_id: str) -> None:
-        """Keep the names of the answers in a saga that this run leaves, so that no copy answers a later question."""
-        if progress := await self._transaction.saga(saga_id).progress():
-            self._earlier_answers += CallLog.of(progress).resumed_by
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
@@ -522,7 +514,6 @@ class SagaResolver:
         answered_at = before.answered_at if self._is_resuming else ()
         if self.claim.checkpoint:
             answered_at = without_repeats(*answered_at, self.claim.checkpoint)
-        answers = without_repeats(*before.resumed_by, *self._earlier_answers, *transaction.call_log.resumed_by)
         return CheckpointSagaRef(
             saga=transaction.saga_client.id,
             run=self._tracker.root.name,
@@ -534,7 +525,6 @@ class SagaResolver:
             finishes=transaction.call_log.finishes,
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
-            resumed_by=answers[-REMEMBERED:],
             committed_within=before.committed_within,
             settled_calls=before.settled_calls if self._is_resuming else (),
             answered_at=answered_at[-_REMEMBERED_ANSWERS:],

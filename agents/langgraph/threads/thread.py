@@ -102,7 +102,6 @@ class CheckpointSagaRef(FrozenModel):
         finishes: The saga that has stopped after its pivot, if the run takes it to the end.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
         asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
-        resumed_by: The digests of the idempotency keys with which the thread was resumed.
         answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
         has_ended_turn: Whether the saga has ended at the run's pause.
         committed_within: The last checkpoint whose paused node has made calls that were committed at such a pause.
@@ -119,7 +118,6 @@ class CheckpointSagaRef(FrozenModel):
     finishes: str = ""
     since: str = ""
     asks: tuple[str, ...] = ()
-    resumed_by: tuple[str, ...] = ()
     answered_at: tuple[str, ...] = ()
     has_ended_turn: bool = False
     committed_within: str = ""
@@ -164,7 +162,8 @@ def _parsed(saga_ref: str) -> CheckpointSagaRef:
         return CheckpointSagaRef.model_validate_json(saga_ref)
     except ValidationError as error:
         raise CountermandError(
-            "the thread's checkpoint is from a newer version of Countermand, or its metadata was changed: upgrade"
+            "the thread's checkpoint is from an older or newer version of Countermand, or its metadata was changed: "
+            "use that version, or begin a new thread"
         ) from error
 
 
@@ -231,13 +230,15 @@ class GraphThread:
         graph: The graph, with the checkpointer of the run.
         checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
         start: The id of the checkpoint that the run starts from, once ``origin`` has read it; None if there is none.
-        loaded: That checkpoint, if its run has ended. Reading the state again, or writing to it, drops this copy.
+        configurable: The run's settings. A checkpointer may tell threads apart by one of them, such as a user.
+        loaded: The checkpoint ``start``, if its run has ended. Any other read or write of the state drops it.
     """
 
     graph: AnyGraph
     id: str
     checkpoint_id: str | None
     start: str | None = None
+    configurable: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
     loaded: CheckpointTuple | None = field(default=None, init=False, repr=False)
 
     @classmethod
@@ -258,7 +259,7 @@ class GraphThread:
         # ``Pregel.copy`` would lose the list of the types that its checkpoints may contain.
         graph = copy(graph)
         graph.checkpointer = saver
-        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"))
+        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"), configurable=settings)
 
     @property
     def config(self) -> RunnableConfig:
@@ -274,7 +275,8 @@ class GraphThread:
     async def origin(self, caller: WaitingCaller) -> StartingCheckpoint | None:
         """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
         edits: list[CheckpointTuple] = []
-        at = self.config
+        own = {"checkpoint_id": None, **self.config.get("configurable", {})}
+        at: RunnableConfig | None = {"configurable": self.configurable | own}
         while at:
             saved = await self.read(at, caller)
             if saved is None:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Call, Countermand, SagaReport, SagaRolledBack, StepContext, ToolRefused, UndoResult, compensable
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, ToolRefused, UndoResult, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
@@ -204,9 +204,9 @@ async def test_a_refund_waits_for_a_checkout_that_may_still_land(
         lands_within=10 * SOON,
         visible_within=SOON,
     )
-    def check_out(what: str, step: StepContext) -> None:
+    def check_out(what: str, idempotency_key: str) -> None:
         """Place an order."""
-        raise TimeoutError(what, step.key)
+        raise TimeoutError(what, idempotency_key)
 
     with ran(sagas, pay, check_out) as (own, report):
         if lands:

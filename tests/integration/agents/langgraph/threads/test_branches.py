@@ -401,22 +401,23 @@ def test_runs_that_do_not_overlap_list_no_checkpoints_and_their_marks_sort_first
 
 
 def test_a_run_without_a_write_loads_its_checkpoint_once(sagas: Countermand) -> None:
-    namespaces: list[str] = []
+    reads: list[dict[str, str]] = []
 
     class Saver(InMemorySaver):
         @override
         def get_tuple(self, config: Any) -> Any:
-            namespaces.append(config["configurable"].get("checkpoint_ns", ""))
+            reads.append(config["configurable"])
             return super().get_tuple(config)
 
     chat = Chat(sagas.wrap(create_agent(Obedient(script=()), [keep], checkpointer=Saver())))
     chat.say("keep:Rome")
     earlier = chat.messages
-    namespaces.clear()
+    reads.clear()
 
-    result = chat.agent.invoke({"messages": [""]}, chat.thread)
+    result = chat.agent.invoke({"messages": [""]}, {"configurable": chat.thread["configurable"] | {"user": "ada"}})
 
-    assert namespaces.count("") == 1
+    # A checkpointer may keep each user's threads apart.
+    assert [read.get("user") for read in reads if not read.get("checkpoint_ns")] == ["ada"]
     assert result["messages"][:-2] == earlier
 
 

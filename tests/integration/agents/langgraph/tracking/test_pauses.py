@@ -315,3 +315,21 @@ def test_the_first_of_two_approvals_in_one_node_approves_nothing_later(
     chat.invoke(approve, keyed("yes"))
 
     assert desk.made == ["taxi", "flight"]
+
+
+def test_an_answer_in_a_run_without_a_saga_answers_nothing_later(sagas: Countermand, desk: Desk) -> None:
+    def ask_and_book(state: MessagesState) -> None:
+        what = state["messages"][-1].text
+        interrupt(f"Book the {what}?")
+        if what == "taxi":
+            interrupt("When?")
+        desk.book(what)
+
+    graph = chain(ask_and_book)
+    graph.checkpointer = InMemorySaver()
+    chat = sagas.wrap(graph)
+    for what in ("taxi", "room"):
+        chat.invoke(first(what), THREAD)
+        chat.invoke(Command(resume="yes"), keyed("yes"))
+
+    assert desk.made == []
