@@ -438,6 +438,7 @@ class ChatTerminal:
             print_json({"pending": pending.model_dump(mode="json")})
         else:
             self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
+            self._console.print("You don't need to order again. Ctrl-C stops this turn.", style="dim")
 
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""

@@ -79,7 +79,7 @@ function awaited({ message, reference, deadline, url }) {
   return h(
     "p",
     { class: "awaited" },
-    `Waits for ${message || reference}, until ${moment(deadline)}. `,
+    `Waits for ${message || reference}, until ${moment(deadline)}. You don't need to order again. `,
     URL.canParse(url) && h("a", { href: url, target: "_blank", rel: "noreferrer" }, `Continue at ${new URL(url).host}`),
   );
 }
