@@ -14,6 +14,7 @@ from langchain_core.runnables import RunnableConfig
 
 from countermand.agents.langgraph.threads.saga_markers import new_marker
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, REMEMBERED, GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
 from countermand.saga.client.loop_bridge import WaitingCaller
 
 _NAMESPACE = f"{NAMESPACE_PREFIX}answers"
@@ -29,27 +30,31 @@ class AnswerKeys:
 
     async def of_other_pauses(self, caller: WaitingCaller) -> set[str]:
         """Return the keys that have answered another pause than this run's."""
-        return {key for key, pause in await self._read(caller) if pause != self._pause}
+        answers = await self._read(caller)
+        current = self._pause()
+        # A run that has died may have removed an interrupt. Only a new one makes this another pause.
+        return {key for key, pause in answers.items() if not current.issubset(pause)}
 
     async def add(self, keys: Collection[str], caller: WaitingCaller) -> None:
         """Record that these keys answer this run's pause."""
-        answers = [*await self._read(caller), *([key, self._pause] for key in keys)]
+        answers = await self._read(caller) | dict.fromkeys(keys, sorted(self._pause()))
         marker = new_marker()
-        marker["channel_values"] = {_CHANNEL: answers[-REMEMBERED:]}
+        marker["channel_values"] = {_CHANNEL: list(answers.items())[-REMEMBERED:]}
         # A checkpointer stores only the values that have a version.
         marker["channel_versions"] = {_CHANNEL: marker["id"]}
         saver = self.thread.saver
         await caller.call(saver.put, saver.aput, self._at, marker, {"step": -1}, marker["channel_versions"])
 
-    async def _read(self, caller: WaitingCaller) -> list[list[str]]:
-        """Return pairs of a key and its pause, the oldest first."""
+    async def _read(self, caller: WaitingCaller) -> dict[str, list[str]]:
+        """Return the pause of each key, the oldest first."""
         saved = await self.thread.read(self._at, caller)
-        return saved.checkpoint["channel_values"][_CHANNEL] if saved else []
+        return dict(saved.checkpoint["channel_values"][_CHANNEL]) if saved else {}
 
-    @property
-    def _pause(self) -> str:
-        """A chat within one node has all its turns at one checkpoint, and revises its saga ref for each."""
-        return f"{self.origin.checkpoint_id} {self.origin.revisions} {self.origin.saga_ref.saga}"
+    def _pause(self) -> set[str]:
+        """Identify this run's pause, by its place in the thread and by each of its interrupts."""
+        # A chat within one node has all its turns at one checkpoint, and revises its saga ref for each.
+        place = f"{self.thread.start} {self.origin.revisions}"
+        return {place, *(fast_digest([asked.id, asked.value])[-16:] for asked in self.origin.interrupts)}
 
     @property
     def _at(self) -> RunnableConfig:

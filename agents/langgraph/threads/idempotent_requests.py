@@ -111,9 +111,12 @@ class RequestDeduplicator:
             if origin and origin.saga_ref.has_ended_turn:
                 self.resumed_by.append(_name_of_message(request))
 
-        if transaction.original_outcome is None:
-            return None
-        return await self.result_of(transaction.original_outcome, caller)
+        if transaction.original_outcome is not None:
+            return await self.result_of(transaction.original_outcome, caller)
+        if thread and origin and self.resumed_by:
+            # Also an answer that turns out to come second must not answer a later question.
+            await AnswerKeys(thread, origin).add(self.resumed_by, caller)
+        return None
 
     async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.

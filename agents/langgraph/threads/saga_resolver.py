@@ -32,7 +32,6 @@ from countermand.agents.langgraph.internals import (
     with_first_write,
     without_stale_resume_values,
 )
-from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
@@ -179,8 +178,6 @@ class SagaResolver:
         saga_ref = self._next_saga_ref(before, fork)
         self.attach_saga_ref(saga_ref)
         transaction.check_open()
-        if origin and self._deduplicator.resumed_by:
-            await AnswerKeys(self.thread, origin).add(self._deduplicator.resumed_by, caller)
         if origin and self._has_own_saga_at(origin):
             await self.thread.revise_saga_ref(origin, saga_ref, {}, caller)
         await self._guard_remaining_effects(saga_ref)

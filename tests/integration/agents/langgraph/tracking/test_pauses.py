@@ -330,6 +330,7 @@ def test_an_answer_in_a_run_without_a_saga_answers_nothing_later(sagas: Counterm
     chat = sagas.wrap(graph)
     for what in ("taxi", "room"):
         chat.invoke(first(what), THREAD)
-        chat.invoke(Command(resume="yes"), keyed("yes"))
+        for _delivery in range(2):
+            chat.invoke(Command(resume="yes"), keyed("yes"))
 
     assert desk.made == []
