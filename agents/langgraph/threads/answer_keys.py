@@ -5,57 +5,53 @@ A key is stored with the pause that it answers, before the graph runs::
     checkpoint 7    "Pay Ada?"    "yes" with key k1     stored: k1 answers checkpoint 7
     checkpoint 7                  "yes" with key k1     may retry a run that died, so its saga's call log decides
     checkpoint 12   "Pay Bob?"    "yes" with key k1     a copy: the graph does not run
+
+Each key has a checkpoint namespace of its own, so that answers which arrive together can't overwrite each other.
 """
 
-from collections.abc import Collection
 from dataclasses import dataclass
 
 from langchain_core.runnables import RunnableConfig
 
+from countermand.agents.langgraph.internals import names_interrupts
 from countermand.agents.langgraph.threads.saga_markers import new_marker
-from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, REMEMBERED, GraphThread, StartingCheckpoint
-from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
+from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread, StartingCheckpoint
 from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.model.changed_values import short_digest
 
-_NAMESPACE = f"{NAMESPACE_PREFIX}answers"
-_CHANNEL = "answers"
+_CHANNEL = "pause"
 
 
 @dataclass(frozen=True)
 class AnswerKeys:
-    """The digests of a thread's last answers' keys, as seen by a run that starts from ``origin``."""
+    """The keys of a thread's answers, as seen by a run that starts from ``origin`` with ``input``."""
 
     thread: GraphThread
     origin: StartingCheckpoint
+    input: object
 
-    async def of_other_pauses(self, caller: WaitingCaller) -> set[str]:
-        """Return the keys that have answered another pause than this run's."""
-        answers = await self._read(caller)
-        current = self._pause()
+    async def has_answered_other_pause(self, key: str, caller: WaitingCaller) -> bool:
+        """Return whether a key was sent for another pause than this run's."""
+        saved = await self.thread.read(self._at(key), caller)
         # A run that has died may have removed an interrupt. Only a new one makes this another pause.
-        return {key for key, pause in answers.items() if not current.issubset(pause)}
+        return saved is not None and not self._pause().issubset(saved.checkpoint["channel_values"][_CHANNEL])
 
-    async def add(self, keys: Collection[str], caller: WaitingCaller) -> None:
-        """Record that these keys answer this run's pause."""
-        answers = await self._read(caller) | dict.fromkeys(keys, sorted(self._pause()))
+    async def add(self, key: str, caller: WaitingCaller) -> None:
+        """Record that a key answers this run's pause."""
         marker = new_marker()
-        marker["channel_values"] = {_CHANNEL: list(answers.items())[-REMEMBERED:]}
+        marker["channel_values"] = {_CHANNEL: sorted(self._pause())}
         # A checkpointer stores only the values that have a version.
         marker["channel_versions"] = {_CHANNEL: marker["id"]}
         saver = self.thread.saver
-        await caller.call(saver.put, saver.aput, self._at, marker, {"step": -1}, marker["channel_versions"])
-
-    async def _read(self, caller: WaitingCaller) -> dict[str, list[str]]:
-        """Return the pause of each key, the oldest first."""
-        saved = await self.thread.read(self._at, caller)
-        return dict(saved.checkpoint["channel_values"][_CHANNEL]) if saved else {}
+        await caller.call(saver.put, saver.aput, self._at(key), marker, {"step": -1}, marker["channel_versions"])
 
     def _pause(self) -> set[str]:
-        """Identify this run's pause, by its place in the thread and by each of its interrupts."""
+        """Identify this run's pause, by its checkpoint and the interrupts that could take an answer without an id."""
         # A chat within one node has all its turns at one checkpoint, and revises its saga ref for each.
-        place = f"{self.thread.start} {self.origin.revisions}"
-        return {place, *(fast_digest([asked.id, asked.value])[-16:] for asked in self.origin.interrupts)}
+        turn = f"{self.origin.checkpoint_id} {self.origin.revisions}"
+        interrupts = () if names_interrupts(self.input) else self.origin.interrupts
+        return {turn, *(interrupt.id for interrupt in interrupts)}
 
-    @property
-    def _at(self) -> RunnableConfig:
-        return {"configurable": {"thread_id": self.thread.id, "checkpoint_ns": _NAMESPACE}}
+    def _at(self, key: str) -> RunnableConfig:
+        namespace = f"{NAMESPACE_PREFIX}answer_{short_digest(key)}"
+        return {"configurable": {"thread_id": self.thread.id, "checkpoint_ns": namespace}}

@@ -104,8 +104,9 @@ class RequestDeduplicator:
         transaction = self._transaction
         thread = self._thread
         request = await self._request(caller)
-        if thread and origin and await self._resumes(thread, origin, request, caller):
-            await self._resume_once(thread, origin, request, caller)
+        keys = AnswerKeys(thread, origin, self._start.input) if thread and origin else None
+        if keys and await self._resumes(keys, request, caller):
+            await self._resume_once(keys, request, caller)
         elif request is not None:
             await transaction.claim(request, caller)
             if origin and origin.saga_ref.has_ended_turn:
@@ -113,9 +114,10 @@ class RequestDeduplicator:
 
         if transaction.original_outcome is not None:
             return await self.result_of(transaction.original_outcome, caller)
-        if thread and origin and self.resumed_by:
+        if keys:
             # Also an answer that turns out to come second must not answer a later question.
-            await AnswerKeys(thread, origin).add(self.resumed_by, caller)
+            for name in self.resumed_by:
+                await keys.add(name, caller)
         return None
 
     async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
@@ -143,17 +145,16 @@ class RequestDeduplicator:
         content = await caller.call(input_digest, None, self._start.graph, asked)
         return IdempotentRequest(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
 
-    async def _resumes(
-        self, thread: GraphThread, origin: StartingCheckpoint, request: IdempotentRequest | None, caller: WaitingCaller
-    ) -> bool:
+    async def _resumes(self, keys: AnswerKeys, request: IdempotentRequest | None, caller: WaitingCaller) -> bool:
         """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
         transaction = self._transaction
-        saga_ref = origin.saga_ref
+        thread = keys.thread
+        saga_ref = keys.origin.saga_ref
         given = self._start.input
         if request is not None and saga_ref.has_ended_turn:
             # The next turn is a request of its own, whether its message comes as an answer or as new input.
             # Only the copy of an answer within an earlier turn is not.
-            return request.name in await AnswerKeys(thread, origin).of_other_pauses(caller)
+            return await keys.has_answered_other_pause(request.name, caller)
         answers_interrupt = getattr(given, "resume", None) is not None
         if answers_interrupt:
             return True
@@ -170,20 +171,18 @@ class RequestDeduplicator:
         # New messages are a new request, unless they deny a call of the open saga by answering in its tool's place.
         return await thread.is_answered_by(given, caller) and await is_open(transaction, saga_ref)
 
-    async def _resume_once(
-        self, thread: GraphThread, origin: StartingCheckpoint, request: IdempotentRequest | None, caller: WaitingCaller
-    ) -> None:
+    async def _resume_once(self, keys: AnswerKeys, request: IdempotentRequest | None, caller: WaitingCaller) -> None:
         """Detect a duplicate resume value, which must neither resume the next interrupt nor fork the thread."""
         transaction = self._transaction
         if self._start.input is None:
             # Such a run only continues, and has no answer that could count twice.
             return
-        names = await self._name_answer(thread, origin.saga_ref, request, caller)
+        names = await self._name_answer(keys.thread, keys.origin.saga_ref, request, caller)
         if not names:
             return
 
-        earlier_answers = await AnswerKeys(thread, origin).of_other_pauses(caller)
-        remote = transaction.saga(origin.saga_ref.saga)
+        earlier_answers = {name for name in names if await keys.has_answered_other_pause(name, caller)}
+        remote = transaction.saga(keys.origin.saga_ref.saga)
         progress = await remote.progress()
         if progress is not None:
             # A task can ask again at the same checkpoint. Only its saga knows which answers it has used there.

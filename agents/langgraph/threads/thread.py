@@ -83,7 +83,7 @@ _REVISION = "countermand_revision"
 _NOT_MADE = "The run has stopped here, because the system was overloaded. This call has no result."
 
 REMEMBERED = 50
-"""How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
+"""How many committed sagas a thread remembers, to learn that they were revoked."""
 
 
 class CheckpointSagaRef(FrozenModel):

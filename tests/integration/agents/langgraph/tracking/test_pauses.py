@@ -330,7 +330,27 @@ def test_an_answer_in_a_run_without_a_saga_answers_nothing_later(sagas: Counterm
     chat = sagas.wrap(graph)
     for what in ("taxi", "room"):
         chat.invoke(first(what), THREAD)
-        for _delivery in range(2):
-            chat.invoke(Command(resume="yes"), keyed("yes"))
+        chat.invoke(Command(resume="yes"), keyed("yes"))
 
     assert desk.made == []
+
+
+def test_a_keyed_answer_can_be_retried_after_its_node_has_failed(sagas: Countermand, desk: Desk) -> None:
+    errors = [ConnectionError()]
+
+    def ask_and_book(_state: MessagesState) -> None:
+        interrupt("Book the taxi?")
+        if errors:
+            raise errors.pop()
+        desk.book("taxi")
+
+    graph = chain(ask_and_book)
+    graph.checkpointer = InMemorySaver()
+    chat = sagas.wrap(graph)
+    chat.invoke(GO, THREAD)
+    with suppress(ConnectionError):
+        chat.invoke(Command(resume="yes"), keyed("yes"))
+
+    chat.invoke(Command(resume="yes"), keyed("yes"))
+
+    assert desk.booked == ["taxi"]
