@@ -112,13 +112,15 @@ class RequestDeduplicator:
             if origin and origin.saga_ref.has_ended_turn:
                 self.resumed_by.append(_name_of_message(request))
 
-        if transaction.original_outcome is not None:
-            return await self.result_of(transaction.original_outcome, caller)
-        if keys:
-            # Also an answer that turns out to come second must not answer a later question.
-            for name in self.resumed_by:
-                await keys.add(name, caller)
-        return None
+        if transaction.original_outcome is None:
+            return None
+        return await self.result_of(transaction.original_outcome, caller)
+
+    async def remember_answer(self, thread: GraphThread, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Store the names of an input that the thread has accepted. One that it has refused may be sent again."""
+        keys = AnswerKeys(thread, origin, self._start.input)
+        for name in self.resumed_by:
+            await keys.add(name, caller)
 
     async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.

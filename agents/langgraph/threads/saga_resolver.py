@@ -155,9 +155,11 @@ class SagaResolver:
         transaction = self._transaction
         if origin and self._is_resuming:
             transaction.original_outcome = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga)
-            if transaction.original_outcome:
-                return
             self.input = self.claim.input
+        if origin:
+            await self._deduplicator.remember_answer(self.thread, origin, caller)
+        if transaction.original_outcome:
+            return
 
         fork = await self._leave_branches(origin, caller)
         # ``before`` is the saga ref that this run inherits.
