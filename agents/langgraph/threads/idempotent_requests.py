@@ -89,6 +89,7 @@ class RequestDeduplicator:
         self._transaction = transaction
         self._thread = thread
         self._start = start
+        self._answer_keys: AnswerKeys | None = None
 
     async def principal(self, caller: WaitingCaller) -> Principal:
         """Return the principal for whom the run acts."""
@@ -105,6 +106,7 @@ class RequestDeduplicator:
         thread = self._thread
         request = await self._request(caller)
         keys = AnswerKeys(thread, origin, self._start.input) if thread and origin else None
+        self._answer_keys = keys
         if keys and await self._resumes(keys, request, caller):
             await self._resume_once(keys, request, caller)
         elif request is not None:
@@ -116,11 +118,14 @@ class RequestDeduplicator:
             return None
         return await self.result_of(transaction.original_outcome, caller)
 
-    async def remember_answer(self, thread: GraphThread, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
-        """Store the names of an input that the thread has accepted. One that it has refused may be sent again."""
-        keys = AnswerKeys(thread, origin, self._start.input)
-        for name in self.resumed_by:
-            await keys.add(name, caller)
+    async def remember_answer(self, caller: WaitingCaller) -> None:
+        """Store the names of an input that the thread has accepted. One that it has refused may be sent again.
+
+        They answer the pause at which the run has arrived, even if the thread has moved on while the run waited.
+        """
+        if self._answer_keys:
+            for name in self.resumed_by:
+                await self._answer_keys.add(name, caller)
 
     async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.

@@ -156,8 +156,7 @@ class SagaResolver:
         if origin and self._is_resuming:
             transaction.original_outcome = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga)
             self.input = self.claim.input
-        if origin:
-            await self._deduplicator.remember_answer(self.thread, origin, caller)
+        await self._deduplicator.remember_answer(caller)
         if transaction.original_outcome:
             return
 

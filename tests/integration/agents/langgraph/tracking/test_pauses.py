@@ -2,8 +2,10 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``on_interrupt``: a pause ends a turn and commits, or holds its saga open."""
 
+import threading
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -354,3 +356,32 @@ def test_a_keyed_answer_can_be_retried_after_its_node_has_failed(sagas: Counterm
     chat.invoke(Command(resume="yes"), keyed("yes"))
 
     assert desk.booked == ["taxi"]
+
+
+def test_a_copy_that_waits_for_its_original_does_not_free_their_key(sagas: Countermand, desk: Desk) -> None:
+    is_answered = threading.Event()
+    copy_waits = threading.Event()
+
+    def ask(_state: MessagesState) -> None:
+        interrupt("Shall I look for a taxi?")
+        is_answered.set()
+        assert copy_waits.wait(60)
+
+    def ask_and_book(_state: MessagesState) -> None:
+        interrupt("Book it?")
+        desk.book("taxi")
+
+    graph = chain(ask, ask_and_book)
+    graph.checkpointer = InMemorySaver()
+    chat = sagas.wrap(graph, progress=True)
+    chat.invoke(GO, THREAD)
+    with ThreadPoolExecutor() as pool:
+        original = pool.submit(chat.invoke, Command(resume="yes"), keyed("yes"))
+        is_answered.wait(60)
+        for _waiting in chat.stream(Command(resume="yes"), keyed("yes"), stream_mode="custom"):
+            copy_waits.set()
+        original.result()
+
+    chat.invoke(Command(resume="yes"), keyed("yes"))
+
+    assert desk.made == []
