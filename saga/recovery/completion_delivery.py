@@ -115,7 +115,8 @@ def _delivery_id(completion: StepCompletion, step: RecordedStep) -> str:
     # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
     is_hint = completion.status == "changed"
     # An undo that is reported failed again, in other words, must not reopen what an operator has made up for.
-    content = completion.model_dump(mode="json", include={"key", "status"} if completion.undo else None)
+    is_failed_undo = completion.undo and completion.status == "failed"
+    content = completion.model_dump(mode="json", include={"key", "status"} if is_failed_undo else None)
     name = uuid.uuid4().hex if is_hint else digest(content)[-32:]
     return f"{COMPLETION}{step.call.step_id}/{name}"
 
