@@ -154,6 +154,6 @@ def log_for_saga(warning: str, saga_id: str = "") -> None:
 
 
 def is_other_result(found: JsonObject, returned: JsonObject) -> bool:
-    """Whether a probe's record contradicts a call's result. A probe may leave out the fields that it does not know."""
+    """Whether a probe's record contradicts a call's result. A field that either lacks, or has as None, does not."""
     known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
-    return any(returned.get(name, found[name]) != found[name] for name in known)
+    return any(returned.get(name) not in (None, found[name]) for name in known)

@@ -42,6 +42,7 @@ from countermand.operations import (
 )
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import original_key
+from countermand.saga.model.ids import LATE
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
@@ -307,7 +308,7 @@ def test_once_per_does_not_take_a_later_equal_order_for_a_cancelled_one(sagas: C
     assert list(shop.orders) == [99, 2]
 
 
-def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Countermand) -> None:
+async def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Countermand) -> None:
     flights: dict[str, str] = {}
     hotels: list[str] = []
 
@@ -328,7 +329,13 @@ def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Counterman
             raise TimeoutError(what)
         hotels.append(what)
 
-    assert (run(sagas, trip, uuid.uuid4().hex).state, [*flights.values()]) == ("committed", ["cancelled", "booked"])
+    report = run(sagas, trip, uuid.uuid4().hex)
+
+    assert (report.state, [*flights.values()]) == ("committed", ["cancelled", "booked"])
+    # The call returns nothing, so the probe's record is no second effect, which a child workflow would report.
+    history = await (await sagas.client()).get_workflow_handle(report.id).fetch_history()
+    children = [event.start_child_workflow_execution_initiated_event_attributes for event in history.events]
+    assert not any(child.workflow_id.startswith(LATE) for child in children)
 
 
 def test_additions_to_a_cart_are_revoked_in_any_order(sagas: Countermand) -> None:
