@@ -2,11 +2,11 @@
 
 A message passes through these modules in this order::
 
-    client         sends it to its session
-    chat_session   orders the turns of one conversation
-    session_turn   reads the conversation from the ``store``, and writes it back afterwards
-    graph_turn     is the saga, and starts the graph's runs; with ``keep_open``, ``relayed_turn`` comes first
-    graph_runner   runs the wrapped graph on a worker, with the ``checkpointer`` of its thread
+    client                stores it, and sends a reference to its session
+    chat_session          orders the turns of one conversation, and starts an activity for each
+    session_activities    reads the ``transcript``, has the graph run, and puts the answer into the ``store``
+    graph_runner          runs the wrapped graph, with the ``checkpointer`` of its thread
+    graph_turn            is the saga, if the turn needs one; it starts any further run
 
 May import ``middleware`` and the layers below it.
 """

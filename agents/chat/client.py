@@ -10,85 +10,78 @@ A turn can take days, so sending a message and getting its answer are separate s
 
 import asyncio
 import json
-import mimetypes
 import uuid
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Self
 
 from pydantic import ValidationError
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import (
     Client,
-    WithStartWorkflowOperation,
-    WorkflowExecutionStatus,
     WorkflowFailureError,
     WorkflowUpdateFailedError,
+    WorkflowUpdateRPCTimeoutOrCancelledError,
 )
-from temporalio.common import Priority, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCError
 
-from countermand.agents.chat.attachments import (
-    AttachmentRef,
-    Attachments,
-    store_file,
-)
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import (
-    MAX_INLINE,
     AcceptedTurn,
     MessageEditRequest,
+    MessageRef,
     SendMessageRequest,
     SessionInput,
-    StoredTextRef,
+    StoredTurn,
+    TurnRequest,
     TurnState,
+    turn_id_of,
 )
-from countermand.agents.chat.store import TEXT
-from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
-from countermand.agents.chat.workflows.chat_session import BUSY, KEY_REUSED, NOT_EDITABLE, NOT_OWNER, ChatSession
-from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.agents.chat.workflows.session_turn import turn_id_of
+from countermand.agents.chat.store import TEXT, conversations_of
+from countermand.agents.chat.turn_io import TOOL_MISSING, TurnResult
+from countermand.agents.chat.workflows.chat_session import (
+    ANSWER_MESSAGE,
+    BUSY,
+    FOLLOW_SAGA,
+    KEY_REUSED,
+    NOT_EDITABLE,
+    NOT_OWNER,
+    ChatSession,
+    reopen_session,
+    start_session,
+)
 from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.owners import ownership_of_batch
-from countermand.saga.history.restore_markers import STOPPED
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
-    StoredData,
     bounded_gather,
     follow_history,
     if_found,
-    owned_by,
     read_start_input,
 )
 from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.errors import AccessDenied, CountermandError, IdempotencyError
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import describe_undo
-from countermand.saga.model.types import EffectKind, Principal, SagaOptions
-from countermand.saga.recovery.saga_reader import read_report, read_saga
+from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, tools_for
 from countermand.saga.revocation.client import revoke
 
-POLL_INTERVAL = timedelta(milliseconds=100)
-"""The time between two requests about a turn that is just starting or ending."""
-
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
-_START_BACKOFF = Backoff(0.05, 2, factor=1.5)
-"""The pauses between requests for a turn that has not started. Most start at once, but a queued one may wait."""
-
-_STARTS_WITHIN = 0.15
-"""Seconds after which a turn that has not started may be queued, or its session may have ended."""
+_BACKOFF = Backoff(0.05, 1, factor=1.5)
+"""The pauses between requests for what has no long poll, such as a saga that has not been started yet."""
 
 _REASON = "its message was edited or answered again"
 """The reason, for the audit log, with which an edit undoes a saga."""
@@ -114,7 +107,7 @@ class ToolNotServed(CountermandError):
 
 
 class TurnTerminated(CountermandError):
-    """The turn's workflow was terminated; recovery undoes its effects."""
+    """The turn has no answer, as when its saga or its session was terminated. The message says what follows."""
 
 
 async def read_session(client: Client, session: str) -> SessionInput | None:
@@ -126,6 +119,9 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
     taken = SessionClosed(f"the name {session!r} is taken: choose another one for this conversation")
+    store = conversations_of(client)
+    if idle := await store.read_idle_session(session):
+        return idle
     try:
         began = await if_found(read_start_input(client, session, SessionInput))
     except ValidationError:
@@ -136,7 +132,37 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     # The new turns would get ids that those sagas have, or will have.
     if await ownership_of_batch(client, session) or await records_of(client).states_in_batch(session):
         raise taken
+    if await store.read_turn(session, 1) and not await describe_workflow(client, session):
+        raise taken
     return None
+
+
+async def newest_request(client: Client, events: Sequence[HistoryEvent]) -> TurnRequest | None:
+    """Return the last turn that a session has started in a history; None if it has started none."""
+    for event in reversed(events):
+        scheduled = event.activity_task_scheduled_event_attributes
+        if scheduled.activity_type.name in {ANSWER_MESSAGE, FOLLOW_SAGA}:
+            (request,) = await client.data_converter.decode(scheduled.input.payloads[:1], [TurnRequest])
+            return request
+    return None
+
+
+async def wait_for_turn(client: Client, session: str, turn: int) -> None:
+    """Wait until a turn has ended, or its session has closed. All who wait for one turn share one update."""
+    handle = client.get_workflow_handle(session)
+    for pause in _BACKOFF.seconds():
+        try:
+            if await if_found(handle.execute_update(ChatSession.wait_for_turn, turn, id=f"turn-{turn}")):
+                return
+        except (WorkflowUpdateFailedError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
+            # Temporal's client wraps a cancellation, which has to reach its sender unchanged.
+            if isinstance(error.__cause__, asyncio.CancelledError):
+                raise error.__cause__ from None
+        # The workflow has closed, or continues as new.
+        described = await describe_workflow(client, session)
+        if described is None or described.close_time:
+            return
+        await asyncio.sleep(pause)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,85 +192,53 @@ class ChatClient:
             ToolNotServed: The graph uses a tool that the worker does not serve.
             IdempotencyError: Its user has used the key for another message in this session.
             MessageNotEditable: It is an edit that the session refuses.
+            AuditError: The database is unavailable, so the message was not sent.
         """
-        if idempotency_key is not None:
-            turn_id = digest(check_key(idempotency_key))[-32:]
-            message = message.model_copy(update={"turn_id": turn_id})
-        message = await self._shortened(message.model_copy(update={"tenant": self.tenant}))
-
-        while True:
-            ticket = await self._send(message, idempotency_key)
-            if not await self._is_outdated(ticket):
-                return ticket
-            # The session has to learn of the turn's end first: if the turn was rolled back, the message runs again.
-            await asyncio.sleep(POLL_INTERVAL.total_seconds())
-
-    async def _is_outdated(self, ticket: AcceptedTurn) -> bool:
-        """Whether a repeated message got a turn that has ended, but that the session still considers running."""
-        if not ticket.is_repeat or ticket.state is not TurnState.RUNNING:
-            return False
-        turn = await describe_workflow(self.client, ticket.saga_id)
-        return turn is not None and turn.close_time is not None
-
-    async def _shortened(self, message: SendMessageRequest) -> SendMessageRequest:
-        """Store a long text in a workflow of its own, so that the session's history does not grow with it."""
-        if len(message.text) <= MAX_INLINE:
-            return message
-        stored = StoredTextRef(workflow_id=f"{self.session}/text/{uuid.uuid4().hex}", digest=digest(message.text))
-        await self.client.start_workflow(
-            StoredData.run,
-            message.text,
-            id=stored.workflow_id,
-            task_queue=self.task_queue,
-            search_attributes=owned_by(self.options, Principal(user=message.by, tenant=self.tenant)),
+        ref = MessageRef(
+            id=f"message/{uuid.uuid4().hex}",
+            turn_id=message.turn_id if idempotency_key is None else digest(check_key(idempotency_key))[-32:],
+            content=message.content,
+            sender=Principal(user=message.by, tenant=self.tenant),
+            edit=message.edit,
         )
-        return message.model_copy(update={"text": "…", "stored": stored})
+        await conversations_of(self.client).write_message(ref.id, ref.sender, message)
 
-    async def _send(self, message: SendMessageRequest, idempotency_key: str | None) -> AcceptedTurn:
-        """Send a message once, as an update that also starts the session if necessary."""
-        start = WithStartWorkflowOperation(
-            ChatSession.run,
-            SessionInput(
-                graph=self.graph,
-                model=self.model,
-                options=self.options,
-                tenant=self.tenant,
-                user=message.by,
-            ),
-            id=self.session,
-            task_queue=self.task_queue,
-            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-            # Turn numbers are part of saga ids, which are never reused: so a closed session stays closed.
-            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-            search_attributes=owned_by(self.options, Principal(user=message.by, tenant=self.tenant)),
-            # All that the session starts inherits this key, so that tenants share busy workers equally.
-            priority=Priority(fairness_key=self.tenant),
-        )
+        session = self.client.get_workflow_handle(self.session)
         try:
-            return await self.client.execute_update_with_start_workflow(
-                "countermand.say", message, result_type=AcceptedTurn, start_workflow_operation=start
-            )
+            while not (ticket := await if_found(session.execute_update(ChatSession.say, ref))):
+                await self._open_session(message.by)
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
-            # The start operation holds the error too; if that is never retrieved, Python prints a warning.
-            with suppress(WorkflowAlreadyStartedError):
-                await start.workflow_handle()
-            refused = error.cause if isinstance(error.cause, ApplicationError) else None
-            if refused is not None and refused.type == KEY_REUSED:
-                raise IdempotencyError(idempotency_key or message.turn_id) from None
-            raise self._error_for(refused) from error
+            raise self._error_for(error.cause, idempotency_key or message.turn_id) from error
+        return ticket
 
-    def _error_for(self, refused: ApplicationError | None) -> CountermandError:
-        """Translate the session's refusal of a message. None means that the session's workflow has ended."""
-        if refused is not None:
-            if refused.type == NOT_OWNER:
-                return AccessDenied(f"conversation {self.session!r}: {refused.message}")
-            if refused.type == NOT_EDITABLE:
-                return MessageNotEditable(refused.message)
-            if refused.type == BUSY:
-                return SessionBusy(f"session {self.session!r}: {refused.message}")
-            if refused.type == TOOL_MISSING:
-                return ToolNotServed(f"the graph can't run: {refused.message}")
-        return SessionClosed(f"session {self.session!r} is closed: choose another --session")
+    async def _open_session(self, user: str | None) -> None:
+        """Start the workflow of an idle or a new session. Raises if the session has closed, or its name is taken."""
+        if await reopen_session(self.client, self.session):
+            return
+        await read_session(self.client, self.session)
+        start = SessionInput(
+            task_queue=self.task_queue,
+            graph=self.graph,
+            model=self.model,
+            options=self.options,
+            tenant=self.tenant,
+            user=user,
+        )
+        await start_session(self.client, self.session, start)
+
+    def _error_for(self, refusal: BaseException | None, key: str) -> CountermandError:
+        """Translate the session's refusal of a message."""
+        closed = SessionClosed(f"session {self.session!r} is closed: choose another --session")
+        if not isinstance(refusal, ApplicationError):
+            return closed
+        errors: dict[str | None, CountermandError] = {
+            KEY_REUSED: IdempotencyError(key),
+            NOT_OWNER: AccessDenied(f"conversation {self.session!r}: {refusal.message}"),
+            NOT_EDITABLE: MessageNotEditable(refusal.message),
+            BUSY: SessionBusy(f"session {self.session!r}: {refusal.message}"),
+            TOOL_MISSING: ToolNotServed(f"the graph can't run: {refusal.message}"),
+        }
+        return errors.get(refusal.type, closed)
 
     async def check_unchanged(self, name: str) -> None:
         """Check that an existing session has this chat's settings, so that reusing it can't bypass a stricter policy.
@@ -258,35 +252,16 @@ class ChatClient:
 
     async def first_unfinished_turn(self) -> int | None:
         """Return the number of the turn that is being answered; None if there is none. This needs no worker."""
-        session = await if_found(self.client.get_workflow_handle(self.session).describe())
-        if session is None:
+        history = await if_found(self.client.get_workflow_handle(self.session).fetch_history())
+        request = history and await newest_request(self.client, history.events)
+        if request is None or await conversations_of(self.client).read_turn(self.session, request.turn):
             return None
-        for child in session.raw_description.pending_children:
-            # The child is a ``SessionTurn``, which begins before its turn's workflow and ends after it.
-            turn = int(child.workflow_id.removeprefix(f"{self.session}/m"))
-            saga = await if_found(self.client.get_workflow_handle(turn_id_of(self.session, turn)).describe())
-            # Without a workflow, the turn is about to start.
-            if saga is None or saga.status is WorkflowExecutionStatus.RUNNING:
-                return turn
-        return None
+        return request.turn
 
     async def tickets_from(self, turn: int) -> list[AcceptedTurn]:
         """Return the tickets of a turn and of all later ones."""
         status = await self.client.get_workflow_handle(self.session).query(ChatSession.status)
         return [ticket for ticket in status.turns if ticket.turn >= turn]
-
-    async def attach(self, name: str, content: bytes) -> AttachmentRef:
-        """Store a file for ``SendMessageRequest(attachments=...)``; the extension of ``name`` gives its type.
-
-        Raises:
-            CountermandError: Its type is unknown, or it is empty or has over 20 MB.
-        """
-        mime_type, _ = mimetypes.guess_type(name)
-        if mime_type is None:
-            raise CountermandError(f"the type of {name!r} is unknown: give it an extension such as .png, .pdf or .txt")
-        return await store_file(
-            self.client, content, name=name, mime_type=mime_type, tenant=self.tenant, task_queue=self.task_queue
-        )
 
     async def watch(self, ticket: AcceptedTurn) -> AsyncGenerator[SagaReport | str]:
         """Yield the saga's report whenever it changes, and the model's tokens as they arrive, until the turn ends.
@@ -325,19 +300,23 @@ class ChatClient:
             return None
 
     async def _saga_of(self, ticket: AcceptedTurn) -> str:
-        """The id of a turn's saga. Raises ``RPCError`` if that is not known before the turn has started."""
+        """The id of the saga that a turn has, or may begin. With ``keep_open``, an earlier turn may have begun it."""
         if not self.graph.keep_open:
             return ticket.saga_id
-        # The ticket names a ``RelayedTurn``, whose input names the saga.
-        turn = await read_start_input(self.client, ticket.saga_id, TurnInput)
-        return turn.relay.saga if turn.relay else ticket.saga_id
+        status = await self.client.get_workflow_handle(self.session).query(
+            ChatSession.status, rpc_timeout=_QUERY_TIMEOUT
+        )
+        return status.open_saga or ticket.saga_id
 
     async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
-        for pause in _START_BACKOFF.seconds():
-            # The turn may be queued, or Temporal may be restarting.
+        if ticket.state is TurnState.QUEUED:
+            await wait_for_turn(self.client, self.session, ticket.turn - 1)
+        saga_id = None
+        for pause in _BACKOFF.seconds():
+            # The turn may have needed no saga so far, or Temporal may be restarting.
             with suppress(RPCError):
-                saga_id = await self._saga_of(ticket)
+                saga_id = saga_id or await self._saga_of(ticket)
                 async for _ in follow_history(self.client, saga_id):
                     while (report := await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)) is None:  # noqa: ASYNC110 - no event says that a worker is back
                         await asyncio.sleep(_QUERY_TIMEOUT.total_seconds())
@@ -357,52 +336,37 @@ class ChatClient:
         """Wait for the turn's result.
 
         Raises:
-            TurnTerminated: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
+            TurnTerminated: Its saga or its session was terminated, or its conversation has expired.
         """
-        handle = self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id)
-        pauses = _START_BACKOFF.seconds()
-        while True:
-            try:
-                return await handle.result()
-            except RPCError as error:
-                if error.status is not RPCStatusCode.NOT_FOUND:
-                    raise
-                if ticket.state is TurnState.ENDED:
-                    raise TurnTerminated(f"{ticket.saga_id} has ended, but its answer is no longer stored") from error
-                # The turn's workflow does not exist yet. Usually it is just being started.
-                pause = next(pauses)
-                if pause > _STARTS_WITHIN and await self._is_closed():
-                    raise TurnTerminated(
-                        f"session {self.session!r} ended before turn {ticket.turn} was started"
-                    ) from error
-                await asyncio.sleep(pause)
-            except WorkflowFailureError as error:
-                why = as_one_line(str(error.cause))
-                # ``STOPPED`` is the reason with which the restore of a backup terminates a saga.
-                outcome = "a person has to resolve it" if why == STOPPED else "recovery undoes it"
-                raise TurnTerminated(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
+        if ticket.state is not TurnState.ENDED:
+            await wait_for_turn(self.client, self.session, ticket.turn)
+        stored = await self._read_turn(ticket.turn)
+        if stored is None:
+            raise TurnTerminated(
+                f"session {self.session!r} has ended or expired without an answer to turn {ticket.turn}: "
+                f"'countermand saga show {ticket.saga_id}' has its calls, if it has made any"
+            )
+        if stored.result is None:
+            raise TurnTerminated(stored.failure)
+        return stored.result
 
-    async def _is_closed(self) -> bool:
-        session = await self.client.get_workflow_handle(self.session).describe()
-        return session.close_time is not None
+    async def _read_turn(self, turn: int) -> StoredTurn | None:
+        """Read a turn that has ended. An error would suggest that it has failed, so this waits out an outage."""
+        while True:
+            with suppress(AuditError):
+                return await conversations_of(self.client).read_turn(self.session, turn)
+            await asyncio.sleep(_BACKOFF.longest)
 
     async def cancel(self, ticket: AcceptedTurn, reason: str) -> None:
-        """Cancel the turn's saga as soon as it has started; does nothing if it has ended."""
-        ended = asyncio.create_task(self._wait_until_ended(ticket))
-        try:
-            while not ended.done():
-                # The request fails while the turn is queued, because its workflow does not exist yet.
-                with suppress(RPCError):
-                    await self.client.get_workflow_handle(ticket.saga_id).cancel(reason=reason)
-                    return
-                await asyncio.wait({ended}, timeout=POLL_INTERVAL.total_seconds())
-        finally:
-            ended.cancel()
+        """Stop and undo a turn that is running or queued, or the saga that it has begun and left open."""
+        await cancel_turn(self.client, self.session, ticket.turn, reason)
 
-    async def _wait_until_ended(self, ticket: AcceptedTurn) -> None:
-        """Wait until the turn has ended in any way."""
-        with suppress(CountermandError, RPCError):
-            await self.result(ticket)
+
+async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> None:
+    """Do what ``ChatClient.cancel`` does."""
+    # If the saga exists, it must not take another step while the session's request is on its way.
+    await if_found(client.get_workflow_handle(turn_id_of(session, turn)).cancel(reason=reason))
+    await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, reason]))
 
 
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
@@ -446,29 +410,33 @@ class PendingMessageEdit:
 
     chat: ChatClient
     edit: MessageEditRequest
-    attachments: Attachments
+    attachments: tuple[JsonObject, ...]
     problem: str
     sagas: tuple[_WithdrawnSaga, ...] = ()
 
     @classmethod
     async def read(cls, chat: ChatClient, turn: int, newest: int | None = None) -> Self:
         """Read what an edit would undo, up to the turn ``newest`` or the last one. Raises ``MessageNotEditable``."""
-        edited = await _input_of(chat, turn)
+        edited = await _stored_turn(chat, turn)
+        message = await conversations_of(chat.client).read_message(edited.message.id)
+        if message is None:
+            raise MessageNotEditable(f"message {turn} is too old to be edited")
+        await reopen_session(chat.client, chat.session)
         session = chat.client.get_workflow_handle(chat.session)
         if not newest:
             status = await session.query(ChatSession.status)
             newest = status.turns[-1].turn
 
         # If this message has itself replaced another, the effects that the earlier edit has left are listed again.
-        first = edited.withdrawn.first if edited.withdrawn else turn
+        first = message.edit.withdrawn.first if message.edit else turn
         edit = MessageEditRequest(
             turn=turn, newest=newest, withdrawn=WithdrawnTurns(first=first), context=edited.context
         )
         if problem := await session.query(ChatSession.why_not_editable, edit):
-            return cls(chat, edit, edited.attachments, problem)
+            return cls(chat, edit, message.attachments, problem)
 
         sagas = await _read_sagas_of_turns(chat, first, newest)
-        return cls(chat, edit, edited.attachments, problem="", sagas=tuple(sagas))
+        return cls(chat, edit, message.attachments, problem="", sagas=tuple(sagas))
 
     @property
     def effects(self) -> list[WithdrawnEffect]:
@@ -511,20 +479,22 @@ class PendingMessageEdit:
         return await self.chat.say(message.model_copy(update={"edit": edit}), idempotency_key)
 
 
-async def _input_of(chat: ChatClient, turn: int) -> TurnInput:
-    turn_input = await if_found(read_start_input(chat.client, turn_id_of(chat.session, turn), TurnInput))
-    if turn_input is None:
-        raise MessageNotEditable(f"message {turn} has not been answered, or is too old to be edited")
-    return turn_input
+async def _stored_turn(chat: ChatClient, turn: int) -> StoredTurn:
+    stored = await conversations_of(chat.client).read_turn(chat.session, turn)
+    if stored is None:
+        raise MessageNotEditable(f"message {turn} has not been answered: wait for it, or stop it")
+    return stored
 
 
 async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[_WithdrawnSaga]:
     """Read the sagas of the turns from ``first`` to ``last``, newest first."""
-    turns = await bounded_gather(lambda number: _input_of(chat, number), range(last, first - 1, -1))
-    saga_ids = [turn.relay.saga if turn.relay else turn_id_of(chat.session, turn.turn) for turn in turns]
+    turns = await bounded_gather(lambda number: _stored_turn(chat, number), range(last, first - 1, -1))
     # With ``keep_open``, several turns share one saga.
-    distinct_ids = dict.fromkeys(saga_ids)
-    return await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), distinct_ids)
+    saga_ids = dict.fromkeys(turn.saga_id for turn in turns if turn.saga_id)
+    try:
+        return await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), saga_ids)
+    except SagaNotFound as error:
+        raise MessageNotEditable(f"message {first} is too old to be edited") from error
 
 
 async def _read_saga(client: Client, saga_id: str) -> _WithdrawnSaga:

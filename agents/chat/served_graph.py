@@ -74,6 +74,15 @@ class ServedGraph(FrozenModel):
         return self.model_copy(update={"configurable": dict(configurable)})
 
     @property
+    def agent(self) -> str:
+        """The agent's name in the audit log. A command names a graph by its import path, whose last part this is."""
+        return self.name.rpartition(".")[2] or "graph"
+
+    def queue_of_runs(self, task_queue: str) -> str:
+        """The task queue for the runs of a turn whose saga is on ``task_queue``."""
+        return self.run_queue or queue_of_runs(task_queue, self.name)
+
+    @property
     def authority(self) -> object:
         """The settings that can't change during a conversation, so that reusing its id can't bypass a policy."""
         return self.model_dump(exclude={"lease", "tools"})

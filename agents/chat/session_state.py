@@ -1,27 +1,36 @@
 """The state of a session: what its workflow starts with and continues with, and what its clients send and read."""
 
 import uuid
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Annotated
 
 from pydantic import Field
 
-from countermand.agents.chat.attachments import Attachments
+from countermand.agents.chat.attachments import MAX_ATTACHMENTS
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.messages import WithdrawnTurns
 from countermand.cache.values import ContextRef, SessionFact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import ID_PATTERN, FrozenModel, SagaOptions, Sender
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal, SagaOptions, Sender
 
 MAX_TEXT = 16_000
 """The most characters that a user's message may have."""
 
-MAX_INLINE = 500
-"""The most characters of a message that go into its session's history. A longer text is stored elsewhere."""
+IDLE_AFTER = timedelta(hours=1)
+"""How long a session's workflow waits for a message before it closes. The next message starts it again."""
 
 TURNS_PER_RUN = 200
 """Continue as new long before the limits of a run (2,000 updates, 51,200 events)."""
+
+
+def turn_id_of(session: str, turn: int) -> str:
+    """The id of a turn, and of the saga that it begins, if it needs one."""
+    return f"{session}/t{turn}"
 
 
 class TurnState(StrEnum):
@@ -48,37 +57,45 @@ class MessageEditRequest(FrozenModel):
     context: ContextRef | None = None
 
 
-class StoredTextRef(FrozenModel):
-    """Where the whole text of a long message is, and its digest."""
-
-    workflow_id: str
-    digest: str
-
-
 class SendMessageRequest(FrozenModel):
     """One user message. Resending it with the same ``turn_id`` starts no new turn, unless the first was rolled back."""
 
     turn_id: str = Field(default_factory=lambda: uuid.uuid4().hex, pattern=ID_PATTERN)
-    # Masked first: masking may lengthen the text, whose length is checked again in the workflow.
+    # Masked first: masking may lengthen the text, whose length is checked again when it is read.
     text: Annotated[Masked, Field(min_length=1, max_length=MAX_TEXT)]
-    attachments: Attachments = ()
+    attachments: tuple[JsonObject, ...] = Field(
+        default=(), max_length=MAX_ATTACHMENTS, description="LangChain's content blocks; see ``file_block``."
+    )
     confirmed: bool = False
     by: Sender = None
-    tenant: str = Field(default="default", pattern=ID_PATTERN, description="That of the sender; set by ``ChatClient``.")
-    edit: MessageEditRequest | None = Field(default=None, exclude_if=lambda edit: edit is None)
-    stored: StoredTextRef | None = Field(default=None, exclude_if=lambda stored: stored is None)
+    edit: MessageEditRequest | None = None
 
     @property
     def content(self) -> str:
         """A digest of the message, to detect a reused ``turn_id``; short, because a session keeps thousands."""
-        files = [file.sha256 for file in self.attachments]
-        text = self.stored.digest if self.stored else self.text
         edited_turn = self.edit.turn if self.edit else None
-        return digest([text, self.confirmed, edited_turn, *files])[-16:]
+        return digest([self.text, self.confirmed, edited_turn, *self.attachments])[-16:]
+
+
+class MessageRef(FrozenModel):
+    """What a session knows of a stored ``SendMessageRequest``: neither its text nor its files.
+
+    Attributes:
+        id: Where the message is stored. Unlike ``turn_id``, it differs each time that a message is sent.
+        content: The message's digest.
+        cancel_reason: Why its turn was cancelled; empty if it was not.
+    """
+
+    id: str
+    turn_id: str
+    content: str
+    sender: Principal
+    edit: MessageEditRequest | None = None
+    cancel_reason: str = ""
 
 
 class AcceptedTurn(FrozenModel):
-    """A turn that the session has accepted; its answer is the result of the workflow ``saga_id``."""
+    """A turn that the session has accepted; ``saga_id`` is that of the saga that it begins, if it needs one."""
 
     turn: int
     saga_id: str
@@ -89,8 +106,9 @@ class AcceptedTurn(FrozenModel):
 
 
 class SessionInput(FrozenModel):
-    """A session's settings, and the state that it carries over when it continues as new."""
+    """A session's settings, and the state that it carries over to its next workflow run."""
 
+    task_queue: str
     graph: ServedGraph
     model: str = ""
     options: SagaOptions = SagaOptions()
@@ -98,6 +116,8 @@ class SessionInput(FrozenModel):
     # The sender of the first message. No other user can continue the conversation.
     user: Sender = None
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
+    idle_after: timedelta = IDLE_AFTER
+    is_stored: bool = Field(default=False, description="Whether the store has a copy, since the session was idle.")
     context: ContextRef | None = Field(default=None, description="The conversation so far; None before a turn.")
     # The ``SendMessageRequest.turn_id`` of each turn, including the ``queued`` ones.
     turn_ids: tuple[str, ...] = ()
@@ -106,10 +126,15 @@ class SessionInput(FrozenModel):
     kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
     # The sagas whose rollback is under way, or needs an operator. A later turn must not repeat their calls.
     unresolved_sagas: tuple[str, ...] = ()
-    open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
-    queued: tuple[SendMessageRequest, ...] = ()
+    open_saga: str | None = Field(default=None, description="The saga that waits for a message.")
+    queued: tuple[MessageRef, ...] = ()
     closed: bool = False
     facts: tuple[SessionFact, ...] = ()
+
+    @property
+    def owner(self) -> Principal:
+        """The sender of the first message."""
+        return Principal(user=self.user, tenant=self.tenant)
 
 
 class SessionStatus(FrozenModel):
@@ -119,3 +144,72 @@ class SessionStatus(FrozenModel):
     tenant: str
     context: ContextRef | None
     turns: tuple[AcceptedTurn, ...]
+    open_saga: str | None
+
+
+class TurnRequest(FrozenModel):
+    """A message, with the settings of its session.
+
+    Attributes:
+        context: The conversation that it continues; None for the first message.
+        saga_id: The saga that the turn may begin; or with ``keep_open``, the one that an earlier turn has left open.
+        task_queue: The task queue of that saga.
+    """
+
+    session: str
+    turn: int
+    message: MessageRef
+    context: ContextRef | None
+    saga_id: str
+    task_queue: str
+    graph: ServedGraph
+    model: str
+    options: SagaOptions
+    unresolved_sagas: tuple[str, ...]
+
+    @property
+    def begins_saga(self) -> bool:
+        """Whether no earlier turn has left a saga open."""
+        return self.saga_id == turn_id_of(self.session, self.turn)
+
+
+class TurnSummary(FrozenModel):
+    """What a session learns of a turn.
+
+    Attributes:
+        context: The context that the next turn continues.
+        ending: None if the turn's saga was terminated.
+    """
+
+    context: ContextRef | None
+    ending: TurnOutcome | None = None
+
+
+class StoredTurn(FrozenModel):
+    """A turn that has ended, as clients read it from the store.
+
+    Attributes:
+        text: The user's message.
+        context: The conversation before that message, to which an edit of it returns.
+        saga_id: None if the turn has needed no saga.
+        result: None if its saga was terminated. ``failure`` then says what happens to that saga.
+    """
+
+    message: MessageRef
+    text: str
+    context: ContextRef | None
+    saga_id: str | None
+    result: TurnResult | None
+    failure: str = ""
+    summary: TurnSummary
+    ended: datetime
+
+
+class LateRollbackReports(FrozenModel):
+    """The rollbacks that have ended after their turns, and the context to which their notices are added."""
+
+    session: str
+    tenant: str
+    graph: str
+    context: ContextRef | None
+    reports: tuple[SagaReport, ...]

@@ -4,26 +4,35 @@ A conversation is a thread. Its graph writes the checkpoints of its own state th
 a checkpoint in a namespace of its own, the ``SessionContext``. A context names the graph's checkpoint which the next
 turn continues from. It also has what the graph does not: the transcript with the turns that were rolled back, and what
 the policy remembers. The session's workflow holds only a reference to the newest context.
+
+Clients and workers also pass each other messages and answers through the store, and an idle session leaves its state
+there. Each of these values is a checkpoint too, so that it is encrypted, expires and is erased like the others.
 """
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
 from langgraph.checkpoint.memory import InMemorySaver
+from pydantic import BaseModel
 from temporalio import activity
+from temporalio.client import Client, Interceptor
 
+from countermand.agents.chat.session_state import SendMessageRequest, SessionInput, StoredTurn
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import ContextRef, SessionContext
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Principal, StepContext
 from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
 from countermand.saga.storage.envelope import UndecodableValue
 
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
 
 STEP = "step"
 TEXT = "text"
@@ -37,10 +46,16 @@ _CHANNEL = "context"
 _OWNER_NAMESPACE = "countermand_owner"
 """Has an empty checkpoint whose id names the conversation's owner. Unlike encrypted metadata, an id can be queried."""
 
+_MESSAGE_NAMESPACE = "countermand_message"
+"""Has a message, under the id of its sender. Each message has its own thread, since its session may still refuse it."""
+
+_TURN_NAMESPACE = "countermand_turn_"
+_SESSION_NAMESPACE = "countermand_idle_session"
+
 
 @dataclass(frozen=True)
-class ConversationStore:
-    """Reads and writes the contexts of conversations.
+class ConversationStore(Interceptor):
+    """Reads and writes conversations. It intercepts nothing: as an interceptor, ``conversations_of`` can find it.
 
     Attributes:
         checkpointer: Keeps the contexts, and the threads of graphs that have no checkpointer of their own.
@@ -59,9 +74,12 @@ class ConversationStore:
         if cached is not None:
             return cached
 
-        stored = await asyncio.to_thread(self._load, ref)
+        canonical = await asyncio.to_thread(self._load, _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)})
+        if canonical is None:
+            return None
+        stored = SessionContext.from_canonical(canonical)
         # ``stored.ref`` is computed from the content, so it differs if the checkpoint holds anything else.
-        if stored is None or stored.ref != ref or stored.tenant != tenant:
+        if stored.ref != ref or stored.tenant != tenant:
             return None
         await self._cache(stored)
         return stored
@@ -77,33 +95,63 @@ class ConversationStore:
 
     async def record_owner(self, session: str, owner: Principal) -> None:
         """Record who has begun a conversation, so that an erasure finds it after Temporal has deleted its workflow."""
-        checkpoint = empty_checkpoint()
-        checkpoint["id"] = _owner_id(owner)
-        thread: RunnableConfig = {"configurable": {"thread_id": session, "checkpoint_ns": _OWNER_NAMESPACE}}
-        await asyncio.to_thread(self.checkpointer.put, thread, checkpoint, {}, {})
+        await self._put(session, _OWNER_NAMESPACE, _owner_id(owner), None)
 
-    def _load(self, ref: ContextRef) -> SessionContext | None:
-        at: RunnableConfig = {"configurable": _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)}}
+    async def write_message(self, message_id: str, sender: Principal, message: SendMessageRequest) -> None:
+        """Store a message, with its files."""
+        await self._put(message_id, _MESSAGE_NAMESPACE, _owner_id(sender), message)
+
+    async def read_message(self, message_id: str) -> SendMessageRequest | None:
+        """Return a message; None if it has expired."""
+        return await self._get(message_id, _MESSAGE_NAMESPACE, SendMessageRequest)
+
+    async def write_turn(self, session: str, number: int, turn: StoredTurn) -> None:
+        """Store how a turn has ended."""
+        # A run that seemed lost may finish after a saga has taken its turn over. Readers get the highest id.
+        checkpoint_id = "2" if turn.saga_id else "1"
+        await self._put(session, f"{_TURN_NAMESPACE}{number}", checkpoint_id, turn)
+
+    async def read_turn(self, session: str, number: int) -> StoredTurn | None:
+        """Return a turn; None if it has no answer, or has expired. It is final once its session counts it as ended."""
+        return await self._get(session, f"{_TURN_NAMESPACE}{number}", StoredTurn)
+
+    async def write_idle_session(self, session: str, state: SessionInput | None) -> None:
+        """Store the state with which a session's workflow can be started again; None if it must not be."""
+        await self._put(session, _SESSION_NAMESPACE, "1", state)
+
+    async def read_idle_session(self, session: str) -> SessionInput | None:
+        """Return the state of a session that has closed because it was idle; None for any other."""
+        return await self._get(session, _SESSION_NAMESPACE, SessionInput)
+
+    async def _put(self, thread: str, namespace: str, checkpoint_id: str, value: BaseModel | None) -> None:
+        checkpoint = _as_checkpoint(checkpoint_id, value.model_dump_json().encode() if value else b"")
+        at: RunnableConfig = {"configurable": {"thread_id": thread, "checkpoint_ns": namespace}}
+        await asyncio.to_thread(self.checkpointer.put, at, checkpoint, {}, checkpoint["channel_versions"])
+
+    async def _get(self, thread: str, namespace: str, kind: type[ModelT]) -> ModelT | None:
+        stored = await asyncio.to_thread(self._load, {"thread_id": thread, "checkpoint_ns": namespace})
+        return kind.model_validate_json(stored) if stored else None
+
+    def _load(self, at: dict[str, str]) -> bytes | None:
         try:
-            saved = self.checkpointer.get_tuple(at)
+            saved = self.checkpointer.get_tuple({"configurable": at})
         except UndecodableValue:
             # The row was altered, or is encrypted with a key that this process lacks. It counts as missing.
             return None
-        if saved is None:
-            return None
-        return SessionContext.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
+        return saved and saved.checkpoint["channel_values"][_CHANNEL]
 
     def _save(self, context: SessionContext, replacing: SessionContext | None) -> None:
         from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - SQLAlchemy would slow every import
 
         store = self.checkpointer
         thread: RunnableConfig = {"configurable": _thread_of(context.ref)}
-        checkpoint = _as_checkpoint(context)
+        checkpoint = _as_checkpoint(_checkpoint_id(context.ref), context.canonical)
         if replacing is None or not isinstance(store, SqlCheckpointer):
             store.put(thread, checkpoint, {}, checkpoint["channel_versions"])
             return
         newest = store.serialize_checkpoint(thread, checkpoint, {})
-        previous = store.serialize_checkpoint(thread, _as_checkpoint(replacing), {})
+        replaced = _as_checkpoint(_checkpoint_id(replacing.ref), replacing.canonical)
+        previous = store.serialize_checkpoint(thread, replaced, {})
         store.store([newest, previous.as_delta_of(newest)])
 
     async def _cache(self, context: SessionContext) -> None:
@@ -111,12 +159,20 @@ class ConversationStore:
             await self.cache.for_tenant(context.tenant).put(context.ref, context)
 
 
-def _as_checkpoint(context: SessionContext) -> Checkpoint:
+def conversations_of(client: Client) -> ConversationStore:
+    """Return the store that a client was connected with. Raises ``CountermandError`` if it has none."""
+    for carrier in client.config(active_config=True)["interceptors"]:
+        if isinstance(carrier, ConversationStore):
+            return carrier
+    raise CountermandError("this client can't read conversations: connect it with CountermandPlugin(checkpointer=...)")
+
+
+def _as_checkpoint(checkpoint_id: str, value: bytes) -> Checkpoint:
     checkpoint = empty_checkpoint()
-    checkpoint["id"] = _checkpoint_id(context.ref)
+    checkpoint["id"] = checkpoint_id
     # A context that is stored again must have the same bytes, because it may be the base of a delta.
     checkpoint["ts"] = "1970-01-01T00:00:00+00:00"
-    checkpoint["channel_values"] = {_CHANNEL: context.canonical}
+    checkpoint["channel_values"] = {_CHANNEL: value}
     # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
     checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
     return checkpoint
@@ -125,6 +181,11 @@ def _as_checkpoint(context: SessionContext) -> Checkpoint:
 def sessions_of(owner: Principal, threads: "SqlCheckpointer") -> set[str]:
     """Return the ids of the stored conversations that a user has begun. This call blocks."""
     return threads.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
+
+
+def messages_of(sender: Principal, threads: "SqlCheckpointer") -> set[str]:
+    """Return the threads of the stored messages that a user has sent. This call blocks."""
+    return threads.threads_with(_MESSAGE_NAMESPACE, _owner_id(sender))
 
 
 def _owner_id(owner: Principal) -> str:

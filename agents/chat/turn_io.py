@@ -13,10 +13,9 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import FailureError
 
-from countermand.agents.chat.attachments import Attachments
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
-from countermand.agents.messages import Message, NoticeKind, WithdrawnTurns, as_notice
+from countermand.agents.messages import Message, NoticeKind, as_notice
 from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
 from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef
@@ -74,18 +73,11 @@ InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == Thre
 """A ``ThreadState`` as a field, which is left out of payloads while it is empty."""
 
 
-class RelayedTurnIds(FrozenModel):
-    """The workflow ids of a turn and of a saga that may outlive it. ``continues`` means an earlier turn began it."""
-
-    turn: str
-    saga: str
-    continues: bool
-
-
 class TurnInput(FrozenModel):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     Attributes:
+        message_id: Where a conversation's message is stored, with its files. Its session makes the turn's first run.
         session: The conversation's id; None for a line of a batch.
         context: Refers to the stored messages of the conversation so far; None before its first turn.
         confirmed: Whether the user has confirmed the request in advance.
@@ -93,16 +85,16 @@ class TurnInput(FrozenModel):
         context_values: Values for the fields of the graph's runtime context.
         session_state: What the policy remembers of earlier turns.
         said: How many messages the conversation has had, including those that were dropped.
-        relay: Set with ``keep_open``, where the turn and its saga are two workflows.
-        withdrawn: If the message is an edit, the turns that it replaces.
         remaining_tools: The tools with an effect that an edit could not undo. Another call of one needs an approval.
         unresolved_sagas: The earlier sagas whose rollback may have left effects. Their calls are not made again.
         heartbeat_timeout: After how long a silent worker counts as lost.
         refusal: Why the turn can't be answered; empty if it can.
+        traceparent: The W3C trace context of the activity that starts its saga.
     """
 
     text: Masked
-    attachments: Attachments = ()
+    message_id: str = Field(default="", exclude_if=not_)
+    has_files: bool = Field(default=False, exclude_if=not_)
     model: str = ""
     graph: ServedGraph
     session: str | None = None
@@ -116,12 +108,11 @@ class TurnInput(FrozenModel):
     thread: InThread = ThreadState()
     said: int = Field(default=0, exclude_if=lambda said: not said)
     options: SagaOptions = SagaOptions()
-    relay: RelayedTurnIds | None = Field(default=None, exclude_if=lambda relay: relay is None)
-    withdrawn: WithdrawnTurns | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
     remaining_tools: tuple[str, ...] = Field(default=(), exclude_if=not_)
     unresolved_sagas: tuple[str, ...] = Field(default=(), exclude_if=not_)
     heartbeat_timeout: timedelta = HEARTBEAT_TIMEOUT
     refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
+    traceparent: str = Field(default="", exclude_if=not_)
 
 
 # The result of a turn, and the text that reports a rollback to its user.
@@ -133,7 +124,7 @@ class TurnResult(FrozenModel):
     Attributes:
         session: The conversation's id, if there is one.
         turn: The turn's number in the conversation.
-        saga: The report of its saga.
+        saga: The report of its saga. If the turn has needed none, the report is ``committed`` and has no steps.
         verdicts: The policy's decision about each call, in order.
         usage: Requests, tokens and cost, by model.
         session_state: What the policy remembers for the next turn.
@@ -183,6 +174,11 @@ class TurnResult(FrozenModel):
         return [*self.messages[:-1], as_notice(self.messages[-1], NoticeKind.ROLLBACK)]
 
 
+def without_answer(report: SagaReport) -> AIMessage:
+    """The message of a turn whose graph has added none."""
+    return AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")
+
+
 def _is_tool_error(message: AnyMessage) -> bool:
     return isinstance(message, ToolMessage) and message.status == "error"
 
@@ -214,11 +210,9 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
             return None
 
 
-async def notice_for(turn: TurnInput, report: SagaReport, *, message_ignored: bool = False) -> AIMessage:
+async def notice_for(turn: TurnInput, report: SagaReport) -> AIMessage:
     """From a workflow, get the notice of a turn's rollback. The application's code may write it, in an activity."""
-    request = NoticeRequest(
-        report=report, principal=turn.principal, thread_id=turn.session or "", message_ignored=message_ignored
-    )
+    request = NoticeRequest(report=report, principal=turn.principal, thread_id=turn.session or "")
     return AIMessage(await uninterrupted(run_local_activity(WRITE_NOTICE, turn.graph.name, request, result_type=str)))
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from temporalio.service import RPCError
 
+from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
 from countermand.agents.chat.turn_io import TurnResult
@@ -50,7 +51,7 @@ class Conversation:
     async def asay(
         self, text: str, *, confirmed: bool = False, files: Sequence[Path] = (), idempotency_key: str | None = None
     ) -> TurnResult:
-        """Send a message, and wait for its turn, which is one saga. A cancel or Ctrl-C stops and undoes the turn.
+        """Send a message, and wait for its turn, whose writes are one saga. A cancel or Ctrl-C stops and undoes it.
 
         Args:
             text: The user's message.
@@ -75,8 +76,7 @@ class Conversation:
             )
 
         chat = await self._connect()
-        with unreachable_means("The message was not sent"):
-            attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
+        attachments = tuple(file_block(file.name, file.read_bytes()) for file in files)
         message = SendMessageRequest(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
 
         sending: asyncio.Task[AcceptedTurn] | None = None

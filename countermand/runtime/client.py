@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
-from temporalio.client import Client, Plugin
+from temporalio.client import Client, Interceptor, Plugin
 from temporalio.converter import DataConverter
 from temporalio.envconfig import ClientConfig, ClientConnectConfig
 from temporalio.plugin import SimplePlugin
@@ -39,6 +39,7 @@ async def connect(
     *,
     settings: Settings | None = None,
     tools: Toolset | None = None,
+    conversations: Interceptor | None = None,
     patience: float = 0.0,
     runtime: Runtime | None = None,
 ) -> Client:
@@ -52,6 +53,7 @@ async def connect(
         plugin: A worker's ``CountermandPlugin``. Other clients need only its data converter, and start much faster.
         settings: Name the TLS profile, the keys, the payload folder and the records; by default from the environment.
         tools: For a client without the plugin that reads the steps of sagas.
+        conversations: The ``ConversationStore``, for a client without the plugin that chats.
         patience: Seconds to keep trying, for a process that may start before its server.
         runtime: For a worker that serves metrics, or has a log; by default the client has neither.
 
@@ -72,6 +74,8 @@ async def connect(
     plugins.append(RequestRetryPlugin(throttled_for=settings.admission_seconds, outage_for=outage_for))
     if tools is not None:
         plugins.append(_reader_plugin(tools, settings))
+    if conversations is not None:
+        plugins.append(SimplePlugin("countermand.Conversations", interceptors=[conversations]))
 
     deadline = asyncio.get_running_loop().time() + patience
     while True:

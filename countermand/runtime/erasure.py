@@ -18,10 +18,8 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.agents.batch.lines import BatchRef
-from countermand.agents.chat.attachments import Attachments
-from countermand.agents.chat.client import read_session
-from countermand.agents.chat.session_state import TurnState
-from countermand.agents.chat.store import sessions_of
+from countermand.agents.chat.session_state import TurnState, turn_id_of
+from countermand.agents.chat.store import messages_of, sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.langgraph.transaction.run_recorder import RECORDING
 from countermand.cache.connection import RedisConnection, RedisUnavailable
@@ -50,7 +48,7 @@ if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
 
 
-_NOT_SAGAS = {RETRY_ACTIVITY, "SessionTurn", "RelayedTurn", "StoredData"}
+_NOT_SAGAS = {RETRY_ACTIVITY, "StoredData"}
 """Workflows that only hold a message or pass it on to its saga. They are erased, but not counted as sagas."""
 
 
@@ -108,7 +106,8 @@ async def forget(
     await _erase_from_redis(redis, tenant, sessions)
     # With the setting ``record_runs``, a saga's input and model responses are stored as one more thread.
     recordings = [RECORDING + saga for saga in sagas]
-    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *recordings])
+    messages = await asyncio.to_thread(messages_of, owner, threads)
+    await asyncio.to_thread(threads.delete_threads, [*messages, *sessions, *sagas, *recordings])
     had_salt = await _delete_salts(salts, sagas)
     await records_of(client).erase(owner)
 
@@ -116,8 +115,7 @@ async def forget(
     listed_runs = {_WorkflowRunRef(run.id, run.run_id) for run in listed}
     ended_runs = {_WorkflowRunRef(run.id, run.run_id) for run in ended}
     pages = await _pages(client, owner, batches)
-    files = await _files(client, tenant, ended)
-    await _delete(client, pages | files)
+    await _delete(client, pages)
     await _delete(client, ended_runs - listed_runs)
     await _delete(client, listed_runs)
 
@@ -171,12 +169,7 @@ async def _ids_of_turns(client: Client, sessions: set[str]) -> set[str]:
             if description.close_time is None:
                 raise _still_open(last.saga_id)
 
-        start = await read_session(client, session)
-        for turn in range(1, last.turn + 1):
-            ids.add(f"{session}/m{turn}")  # Its ``SessionTurn``.
-            ids.add(f"{session}/t{turn}")  # Its ``GraphTurn`` or ``RelayedTurn``.
-            if start and start.graph.keep_open:
-                ids.add(f"{session}/s{turn}")  # A saga that began in this turn and spans later ones.
+        ids.update(turn_id_of(session, turn) for turn in range(1, last.turn + 1))
     return ids
 
 
@@ -261,26 +254,6 @@ async def _pages_used_by(client: Client, batches: list[WorkflowExecution]) -> se
         if state:
             pages.update(_WorkflowRunRef(page.workflow_id) for page in state.batch.pages)
     return pages
-
-
-class _TurnInputFields(BaseModel):
-    """The relevant part of a turn's input."""
-
-    attachments: Attachments = ()
-
-
-async def _files(client: Client, tenant: str, runs: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
-    """Return the workflows that store the files which were attached to the turns among ``runs``."""
-    turns = [run for run in runs if run.workflow_type in {"GraphTurn", "RelayedTurn"}]
-    messages = await bounded_gather(lambda turn: if_found(read_start_input(client, turn.id, _TurnInputFields)), turns)
-
-    parts: set[_WorkflowRunRef] = set()
-    for message in messages:
-        if message is None:
-            continue
-        for file in message.attachments:
-            parts.update(_WorkflowRunRef(workflow_id) for workflow_id in file.workflow_ids(tenant))
-    return parts
 
 
 async def _delete(client: Client, runs: set[_WorkflowRunRef]) -> None:

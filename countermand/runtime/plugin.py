@@ -16,12 +16,11 @@ from typing_extensions import override
 from countermand.agents.batch.lines import read_page
 from countermand.agents.batch.workflow import BatchWorkflow
 from countermand.agents.chat.serving.graph_host import GraphHost
+from countermand.agents.chat.serving.session_activities import SessionActivities
 from countermand.agents.chat.store import ConversationStore, progress_listener
 from countermand.agents.chat.turn_io import result_of_turn
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.agents.chat.workflows.relayed_turn import RelayedTurn
-from countermand.agents.chat.workflows.session_turn import ContextActivities, SessionTurn, summary_of_turn
 from countermand.agents.models.prices import Prices
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
@@ -97,12 +96,13 @@ class CountermandPlugin(SimplePlugin):
         site: The address of the web page, to which those notifications link.
         prices: Prices of models that replace the list prices.
         cipher: Encrypts the payloads and failures that Temporal stores; see ``Cipher``.
-        checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
-            only this process can continue them.
+        checkpointer: Keeps the conversations; give all workers and chat clients the same one. By default they are in
+            memory, so that only this process can hold them.
 
     Attributes:
         conversations: The checkpointer with its cache.
         graphs: Runs the graphs that ``Countermand.serve`` adds.
+        sessions: The activities of conversations.
         pipeline: Surrounds every attempt of its tools.
 
     Example::
@@ -131,7 +131,7 @@ class CountermandPlugin(SimplePlugin):
         self._tools = served
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
         self.graphs = GraphHost(served, self.conversations, feed, prices or {}, self.pipeline)
-        contexts = ContextActivities(self.conversations)
+        self.sessions = SessionActivities(self.conversations, self.graphs, audit)
         audit_writers = [AuditWriter(audit)] if audit else []
         self._audit_writers = audit_writers
         notifiers = [Notifier(notify, site)] if notify else []
@@ -147,9 +147,7 @@ class CountermandPlugin(SimplePlugin):
             data_converter=partial(data_converter, cipher),
             workflows=[
                 ApplicationSaga,
-                RelayedTurn,
                 GraphTurn,
-                SessionTurn,
                 ChatSession,
                 BatchWorkflow,
                 StoredData,
@@ -168,10 +166,11 @@ class CountermandPlugin(SimplePlugin):
                 *activities_of(served.with_former_names, self.pipeline).values(),
                 self.graphs.run_graph,
                 self.graphs.write_notice,
-                contexts.open_turn,
-                contexts.keep_turn,
-                contexts.add_settlements,
-                summary_of_turn,
+                self.sessions.answer_message,
+                self.sessions.follow_saga,
+                self.sessions.add_settlements,
+                self.sessions.store_session,
+                self.sessions.reopen_session,
                 result_of_turn,
                 read_page,
                 sweep_activity,
@@ -194,7 +193,8 @@ class CountermandPlugin(SimplePlugin):
                 ToolsetInterceptor(served),
                 EmptySignalAndUpdateFilter(),
                 self._watchdog,
-                # These three kinds are interceptors so that code which has only a client or a workflow can find them.
+                # These are interceptors so that code which has only a client or a workflow can find them.
+                self.conversations,
                 *records,
                 *audit_writers,
                 *notifiers,

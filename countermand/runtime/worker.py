@@ -134,7 +134,7 @@ def graph_worker(
     return Worker(
         plain,
         task_queue=task_queue,
-        activities=[plugin_of(client).graphs.run_graph],
+        activities=[plugin_of(client).graphs.run_graph, plugin_of(client).sessions.answer_message],
         plugins=tracing_plugins(),
         deployment_config=deployment,
         max_concurrent_activities=ACTIVITIES,

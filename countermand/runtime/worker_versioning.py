@@ -51,7 +51,6 @@ _LONG_LIVED = frozenset(
     {
         "ApplicationSaga",
         "ChatSession",
-        "SessionTurn",
         BATCH_TYPE,
         "StoredData",
         "ResidualsWorkflow",

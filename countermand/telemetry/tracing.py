@@ -13,7 +13,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from opentelemetry import context, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind
-from temporalio import workflow
+from temporalio import activity, workflow
 from temporalio.contrib.opentelemetry import OpenTelemetryInterceptor
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import (
@@ -22,17 +22,17 @@ from temporalio.worker import (
     ExecuteWorkflowInput,
     HandleUpdateInput,
     Interceptor,
-    StartChildWorkflowInput,
+    StartActivityInput,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
 )
 from typing_extensions import override
 
-from countermand.agents.chat.session_state import AcceptedTurn
+from countermand.agents.chat.session_state import AcceptedTurn, TurnRequest
 from countermand.agents.chat.turn_io import TurnInput, TurnResult
-from countermand.agents.chat.workflows.graph_turn import GraphRunInput
-from countermand.agents.chat.workflows.session_turn import message_id_of
+from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
+from countermand.agents.chat.workflows.run_io import GraphRunInput
 from countermand.agents.langgraph.calls.task_context import agent_in
 from countermand.agents.langgraph.tracking.model_calls import model_in, response_message
 from countermand.agents.models.finish_reasons import finish_of
@@ -46,7 +46,6 @@ from countermand.saga.workflows.messages import ApplicationSagaInput, Transactio
 _WITHOUT_SPAN = frozenset(
     {
         "ChatSession",
-        "SessionTurn",
         BATCH_TYPE,
         "StoredData",
         "ResidualsWorkflow",
@@ -88,14 +87,20 @@ class _ModelSpanInbound(ActivityInboundInterceptor):
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
         request = input.args[0] if input.args else None
         if isinstance(request, GraphRunInput):
-            # This activity runs a graph. Its model calls are not activities, so a LangChain callback traces them.
-            with (
-                closing(_ModelSpanCallbacks()) as spans,
-                bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])),
-            ):
-                return await super().execute_activity(input)
-
+            return await self._run_graph(input)
+        if isinstance(request, TurnRequest) and activity.info().activity_type == ANSWER_MESSAGE:
+            attributes = {"gen_ai.operation.name": "invoke_agent", "gen_ai.conversation.id": request.session}
+            with tracer.start_as_current_span(f"invoke_agent {request.graph.name}", attributes=attributes):
+                return await self._run_graph(input)
         return await super().execute_activity(input)
+
+    async def _run_graph(self, given: ExecuteActivityInput) -> object:
+        # A graph's model calls are not activities, so a LangChain callback traces them.
+        with (
+            closing(_ModelSpanCallbacks()) as spans,
+            bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])),
+        ):
+            return await super().execute_activity(given)
 
 
 class _OpenModelSpan(NamedTuple):
@@ -162,8 +167,8 @@ class _SagaSpanInbound(WorkflowInboundInterceptor):
 
     def __init__(self, inner: WorkflowInboundInterceptor) -> None:
         super().__init__(inner)
-        # In a session: the trace in which each message was sent, by the id of the child workflow that will answer it.
-        self._senders: dict[str, Context] = {}
+        # In a session: the trace in which each message was sent, by the number of its turn.
+        self._senders: dict[int, Context] = {}
         # In the saga of a graph or a block: the context of its span.
         self._saga: Context | None = None
 
@@ -180,8 +185,7 @@ class _SagaSpanInbound(WorkflowInboundInterceptor):
         accepted = await super().handle_update_handler(input)
         if isinstance(accepted, AcceptedTurn):
             # A session has accepted a message. If the message is a repeat, the first sender keeps the turn.
-            child_id = message_id_of(workflow.info().workflow_id, accepted.turn)
-            self._senders.setdefault(child_id, context.get_current())
+            self._senders.setdefault(accepted.turn, context.get_current())
         return accepted
 
     @override
@@ -193,13 +197,13 @@ class _SagaSpanInbound(WorkflowInboundInterceptor):
         start = input.args[0] if input.args else None
         name = f"saga {info.workflow_type}"
         attributes = {"countermand.saga.id": saga_id_of(info.workflow_id)}
-        if isinstance(start, TurnInput):
+        # The span of a chat turn belongs to its first run, since it may have no saga.
+        if isinstance(start, TurnInput) and not start.message_id:
             name = f"invoke_agent {start.graph.name}"
             attributes["gen_ai.operation.name"] = "invoke_agent"
-            attributes["gen_ai.conversation.id"] = start.session or ""
 
         # A run's requests are sent from another thread, which does not have its trace context.
-        parent = context_of(start.traceparent) if isinstance(start, ApplicationSagaInput) else None
+        parent = context_of(start.traceparent) if isinstance(start, TurnInput | ApplicationSagaInput) else None
         with tracer.start_as_current_span(name, parent, attributes=attributes) as span:
             self._saga = context.get_current() if isinstance(start, TurnInput | ApplicationSagaInput) else None
             result = await super().execute_workflow(input)
@@ -214,17 +218,18 @@ class _SagaSpanInbound(WorkflowInboundInterceptor):
 class _TurnSpanOutbound(WorkflowOutboundInterceptor):
     """Starts each turn in the trace of its message."""
 
-    def __init__(self, inner: WorkflowOutboundInterceptor, senders: dict[str, Context]) -> None:
+    def __init__(self, inner: WorkflowOutboundInterceptor, senders: dict[int, Context]) -> None:
         super().__init__(inner)
         self._senders = senders
 
     @override
-    async def start_child_workflow(self, input: StartChildWorkflowInput) -> workflow.ChildWorkflowHandle[Any, Any]:
-        sender = self._senders.pop(input.id, None)
-        if sender is None:
-            return await super().start_child_workflow(input)
-        with _attached(sender):
-            return await super().start_child_workflow(input)
+    def start_activity(self, input: StartActivityInput) -> workflow.ActivityHandle[Any]:
+        match input.args:
+            case [TurnRequest(turn=turn), *_] if turn in self._senders:
+                with _attached(self._senders[turn]):
+                    return super().start_activity(input)
+            case _:
+                return super().start_activity(input)
 
 
 @contextmanager

@@ -14,14 +14,13 @@ operator if it may be in effect and no further undo is scheduled, as after a con
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
 from urllib.parse import quote
 
 from pydantic import Field
 from temporalio import workflow
-from temporalio.exceptions import ApplicationError, FailureError
+from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
 from countermand.saga.execution.activity_scheduling import call_probe
@@ -49,8 +48,11 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import ID_PATTERN, CallOutcome, FrozenModel, ProbeAnswer, SagaOptions, Text
-from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
+from countermand.saga.model.workflow_helpers import signal_workflow, uninterrupted, wait_until
 from countermand.saga.notifications import Notification, notify, this_hour
+
+REOPEN_SESSION = "reopen_session"
+"""The activity that starts the workflow of an idle conversation again."""
 
 SETTLED = "countermand.settled"
 """The signal that tells a saga's conversation how its rollback has ended."""
@@ -306,12 +308,9 @@ class ResidualsWorkflow:
         self._published = state
         publish_state(self._start.options, state, self._ledger.principal)
 
-        session = self._steps[0].call.session
         is_end_of_rollback = state not in {SagaState.COMPENSATING, SagaState.COMMITTED}
-        if session is not None and is_end_of_rollback:
-            # The conversation may have ended.
-            with suppress(FailureError):
-                await workflow.get_external_workflow_handle(session).signal(SETTLED, self.report().saga)
+        if is_end_of_rollback:
+            await tell_session(self._steps[0].call.session, self.report().saga)
 
     @workflow.update(name="countermand.decide")
     async def decide(self, decision: ResidualDecision) -> ResidualDecisionResult:
@@ -638,3 +637,11 @@ async def alert_slow_rollback(saga_id: str, step: SagaStep) -> None:
         ),
     )
     await notify(notification, once_per=f"{step.tool.name}/{this_hour()}")
+
+
+async def tell_session(session: str | None, report: SagaReport) -> None:
+    """From a workflow, tell a saga's conversation how the saga has ended, unless that conversation is over for good."""
+    if session is None or await signal_workflow(session, SETTLED, report):
+        return
+    await workflow.execute_activity(REOPEN_SESSION, session, start_to_close_timeout=timedelta(seconds=10))
+    await signal_workflow(session, SETTLED, report)

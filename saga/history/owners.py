@@ -14,9 +14,6 @@ from countermand.saga.model.types import Principal
 
 SESSION_TYPE = "ChatSession"
 
-_RELAYED_TURN_TYPE = "RelayedTurn"
-"""With ``keep_open``, this workflow stands for one turn of a saga."""
-
 
 async def ownership_of_saga(client: Client, saga_id: str) -> Ownership | None:
     """Who has started a saga, and for whom."""
@@ -32,7 +29,7 @@ async def ownership_of_saga(client: Client, saga_id: str) -> Ownership | None:
             steps = record.repeated
         return Ownership.of(steps[0].call.principal, started_by=steps[0].call.started_by) if steps else None
 
-    if SAGA_STATE not in run.typed_search_attributes and run.workflow_type != _RELAYED_TURN_TYPE:
+    if SAGA_STATE not in run.typed_search_attributes:
         return None
     return Ownership.of(acts_for, started_by=await run.memo_value(STARTED_BY, None, type_hint=Principal))
 

@@ -4,7 +4,7 @@ from decimal import Decimal
 from typing import Annotated, Self
 
 from pydantic import Field
-from temporalio import workflow
+from temporalio.common import MetricMeter
 
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import FrozenModel
@@ -73,10 +73,10 @@ class ModelUsage(FrozenModel):
         )
 
 
-def measure_usage(model: str, usage: ModelUsage) -> None:
-    """Add a model call to the metrics of the current workflow."""
+def measure_usage(meter: MetricMeter, model: str, usage: ModelUsage) -> None:
+    """Add a model call to the metrics of a workflow or an activity."""
     name_without_options = model.partition("?")[0]
-    meter = workflow.metric_meter().with_additional_attributes({"model": name_without_options})
+    meter = meter.with_additional_attributes({"model": name_without_options})
     tokens = meter.create_counter("countermand_model_tokens", "Tokens of model calls, by model and direction.")
     tokens.add(usage.input_tokens, {"direction": "input"})
     tokens.add(usage.output_tokens, {"direction": "output"})

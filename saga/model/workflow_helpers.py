@@ -90,3 +90,12 @@ async def cancel_workflow(workflow_id: str, reason: str) -> None:
         await workflow.get_external_workflow_handle(workflow_id).cancel(reason=reason)
     except FailureError:
         workflow_logger.info("workflow %s had closed before it could be cancelled", workflow_id)
+
+
+async def signal_workflow(workflow_id: str, name: str, value: object) -> bool:
+    """From within a workflow, signal another. Returns False if the other has closed."""
+    try:
+        await workflow.get_external_workflow_handle(workflow_id).signal(name, value)
+    except FailureError:
+        return False
+    return True

@@ -57,7 +57,7 @@ from countermand.saga.recovery.terminated_saga import RecoveryAction, decide_rec
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
-_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", BATCH_TYPE, "RevocationJob")
+_STARTERS = ("ChatSession", BATCH_TYPE, "RevocationJob")
 """The workflows that start sagas or revocations."""
 
 _UNDER_WAY = (
@@ -184,7 +184,7 @@ def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str
     if run.workflow_type == "ChatSession" and run.id not in sessions_in_saga:
         now = run.raw_description
         # The conversation is running a turn, or has a message that no worker has handled yet.
-        return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
+        return bool(now.pending_activities or now.HasField("pending_workflow_task"))
     # A workflow whose saga has ended only has its audit entries left to write.
     return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
 

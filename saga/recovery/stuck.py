@@ -48,12 +48,10 @@ WORKFLOW_TYPES = (
     "Janitor",
     "LimitsWorkflow",
     "LocksWorkflow",
-    "RelayedTurn",
     "ResidualsWorkflow",
     RETRY_ACTIVITY,
     "RevocationCheck",
     "RevocationJob",
-    "SessionTurn",
     "StoredData",
     "UndoSaga",
 )

@@ -8,7 +8,6 @@ itself would have.
 
 import asyncio
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -16,12 +15,12 @@ from pydantic import AliasPath, BaseModel, Field
 from temporalio import workflow
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
+from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.resets import reset_since
-from countermand.saga.execution.residuals_workflow import SETTLED
+from countermand.saga.execution.residuals_workflow import tell_session
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.restore_markers import was_held
@@ -134,9 +133,8 @@ class UndoSaga:
         report = await self._saga.revoke(RollbackCause(kind=CauseKind.REVOKED, message=start.reason))
         session = start.steps[0].call.session
         # A conversation knows of the revocations that its own turns have requested. ``by`` then begins with its name.
-        if session is not None and not why.by.startswith(f"{session}/"):
-            with suppress(FailureError):  # The conversation may have ended.
-                await workflow.get_external_workflow_handle(session).signal(SETTLED, report)
+        if not why.by.startswith(f"{session}/"):
+            await tell_session(session, report)
         return report
 
     @workflow.query(name="countermand.status")

@@ -3,14 +3,23 @@
 A client calls its model itself, and reports those calls with its next request.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+
+from pydantic import BaseModel
+from temporalio import workflow
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client
 
 from countermand.saga.execution.audit_journal import AuditJournal
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.model_usage import (
     ModelUsage,
     measure_usage,
 )
 from countermand.saga.workflows.messages import ClientDecision, ModelDecision, RefusedCall
+
+_WITH_DECISIONS = {"countermand.call", "countermand.pause", "countermand.end"}
+"""The updates and signals in which a run reports its model calls."""
 
 
 class ModelCallLog:
@@ -43,4 +52,47 @@ class ModelCallLog:
         agent = decision.agent or self._agent
         self._journal.record_decision(agent, model=model, prompt=decision.prompt, reply=decision.reply)
         self.usage[model] = self.usage.get(model, ModelUsage()).plus(decision.usage)
-        measure_usage(model, decision.usage)
+        measure_usage(workflow.metric_meter(), model, decision.usage)
+
+
+# The model usage of a saga, read from its history, which includes running and terminated sagas.
+
+
+class _ClientRequestFields(BaseModel):
+    """The relevant part of a graph's request to its saga."""
+
+    decisions: tuple[ClientDecision, ...] = ()
+
+
+async def usage_in(client: Client, saga_id: str) -> dict[str, ModelUsage]:
+    """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
+    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    if not history:
+        return {}
+
+    # Several requests may carry the same decision, which must count once.
+    decisions: dict[str, ModelDecision] = {}
+    for event in history.events:
+        for decision in await _model_decisions_in(client, event):
+            decisions[decision.id] = decision
+
+    return usage_by_model(decisions.values())
+
+
+def usage_by_model(decisions: Iterable[ModelDecision]) -> dict[str, ModelUsage]:
+    """Sum the usage of model calls."""
+    usage: dict[str, ModelUsage] = {}
+    for decision in decisions:
+        usage[decision.model] = usage.get(decision.model, ModelUsage()).plus(decision.usage)
+    return usage
+
+
+async def _model_decisions_in(client: Client, event: HistoryEvent) -> list[ModelDecision]:
+    # An event is at most one of these two kinds. Protobuf returns empty values for the other.
+    update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+    signal = event.workflow_execution_signaled_event_attributes
+    if update.name not in _WITH_DECISIONS and signal.signal_name not in _WITH_DECISIONS:
+        return []
+    payloads = [*update.args.payloads, *signal.input.payloads]
+    (sent,) = await client.data_converter.decode(payloads, [_ClientRequestFields])
+    return [decision for decision in sent.decisions if isinstance(decision, ModelDecision)]

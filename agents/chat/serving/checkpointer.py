@@ -96,13 +96,14 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
     - Before a write, the saga learns what no checkpoint shows: refusals, untrusted reads, and undeclared tools whose
       tasks would run again. A run whose calls all succeed, and that uses no such tool, has nothing to send.
     - A run that has failed or was abandoned writes nothing. Its graph may have treated the error as a tool result.
-      A run can learn late that it was abandoned, so it writes only under a lease. The next run fences it off, or
-      with a graph's own checkpointer, waits until that lease expires.
+      A run can learn late that it was abandoned, so the next run fences it off. A graph's own checkpointer can't do
+      that. With one, a run writes only under a lease, and the next run waits until that lease expires.
 
     Args:
         transaction: The run's transaction.
         served: The run's status: whether it is lost, and which undeclared tools it has called.
         is_current: Asks Temporal whether the run is still its turn's current one.
+        is_fenced: Whether the store rejects the writes of a run that was replaced.
     """
 
     raise_error = True
@@ -117,6 +118,8 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
         transaction: Transaction,
         served: ServedRunState,
         is_current: Callable[[], Coroutine[object, object, bool]],
+        *,
+        is_fenced: bool,
     ) -> None:
         self._transaction = transaction
         self._served = served
@@ -125,7 +128,8 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
 
         # The permission to write.
         self._lock = threading.RLock()
-        self._lease_ends = -math.inf
+        self._lease = math.inf if is_fenced else _WRITE_LEASE
+        self._lease_ends = math.inf if is_fenced else -math.inf
         self._sent_state = self._current_state()
 
         # The checkpoints for which tools wait. ``_stored`` has their ids, by namespace.
@@ -226,7 +230,7 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
             is_current = SyncCaller(self._transaction.engine.submit, lambda _: self._is_current()).wait()
             if not is_current:
                 self._served.abandon()
-            self._lease_ends = asked_at + _WRITE_LEASE
+            self._lease_ends = asked_at + self._lease
 
     @contextmanager
     def lost_in_outage(self) -> Generator[None]:

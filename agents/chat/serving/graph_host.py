@@ -17,10 +17,12 @@ from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
+from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.chat.store import ConversationStore
 from countermand.agents.chat.turn_io import WRITE_NOTICE
-from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH, GraphRunInput, GraphRunOutput
+from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
+from countermand.agents.chat.workflows.run_io import GraphRunInput, GraphRunOutput
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.models.prices import Prices
@@ -103,13 +105,17 @@ class GraphHost:
 
     @activity.defn(name=RUN_GRAPH)
     async def run_graph(self, given: GraphRunInput) -> GraphRunOutput:
-        """Run a graph for a turn, until it ends or has to wait."""
-        async with heartbeats(sparse=given.turn.session is None):
-            try:
-                runner = self._runner(given.turn.graph.name, given.turn.graph.lease)
-            except CountermandError as error:
-                raise ApplicationError(str(error), non_retryable=True) from error
-            return await runner.run(given)
+        """Make a run that a turn's saga has started."""
+        async with heartbeats(sparse=True):
+            return await self.run(given)
+
+    async def run(self, given: GraphRunInput, saga: DeferredSaga | None = None) -> GraphRunOutput:
+        """In an activity, run a graph until it ends or has to wait. Its saga is the activity's workflow by default."""
+        try:
+            runner = self._runner(given.turn.graph.name, given.turn.graph.lease)
+        except CountermandError as error:
+            raise ApplicationError(str(error), non_retryable=True) from error
+        return await runner.run(given, saga)
 
     @activity.defn(name=WRITE_NOTICE)
     @attempt_timeout(timedelta(minutes=1))

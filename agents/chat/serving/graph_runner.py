@@ -1,6 +1,6 @@
 """Runs a served graph as the client of its turn's saga.
 
-A turn can take days, and must outlive its workers. So the turn (``GraphTurn``) is a series of runs, each of them one
+A turn can take days, and must outlive its workers. So the turn is a series of runs, each of them one
 activity. A run continues from the checkpoint at which the previous one stopped::
 
     run 1    gets the user's message, calls book(flight), and stops, because book(hotel) needs an approval
@@ -34,7 +34,6 @@ from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from typing_extensions import override
 
-from countermand.agents.chat.attachments import AttachmentReader, user_message
 from countermand.agents.chat.runtime_context import context_for, with_line_values
 from countermand.agents.chat.serving.checkpointer import (
     TAKEOVER_DELAY,
@@ -45,20 +44,17 @@ from countermand.agents.chat.serving.checkpointer import (
     TurnCheckpointer,
     last_checkpoint,
 )
+from countermand.agents.chat.serving.deferred_saga import DeferredSaga, DeferredSagaClient
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.chat.serving.graph_state import ChatGraph, added_messages, servable, shown_values
 from countermand.agents.chat.serving.interrupts import resume_command, waits_at_breakpoint, waits_of
 from countermand.agents.chat.serving.stream_reader import GraphStreamReader
+from countermand.agents.chat.session_state import turn_id_of
 from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
+from countermand.agents.chat.transcript import user_message, with_files
 from countermand.agents.chat.turn_io import ThreadState
-from countermand.agents.chat.workflows.graph_turn import (
-    MODEL_OUTAGE,
-    GraphRunInput,
-    GraphRunOutput,
-    GraphTurn,
-    RunWaitConditions,
-    transaction_of,
-)
+from countermand.agents.chat.workflows.graph_turn import GraphTurn, transaction_of
+from countermand.agents.chat.workflows.run_io import MODEL_OUTAGE, GraphRunInput, GraphRunOutput, RunWaitConditions
 from countermand.agents.langgraph.internals import AnyGraph, pending_interrupts
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_tools
@@ -82,6 +78,9 @@ from countermand.saga.pipeline.http_and_network_errors import retry_after_of
 from countermand.tools import name_index
 
 _DESCRIBE_TIMEOUT = timedelta(seconds=30)
+
+_TOKENS_PER_TURN = 100_000
+"""More runs than a saga's history has room for. Run 2 of turn 3 has the fencing token 300,002."""
 
 
 class GraphRunner:
@@ -113,13 +112,12 @@ class GraphRunner:
         as_wrapped = cast("WrapArguments", wrapping_of(self.graph))
         # A graph that was wrapped before keeps its options. But its transactions must use the engine of whoever serves
         # it, which need not be the ``Countermand`` that has wrapped it. And its runs don't wait at the run throttle,
-        # which holds back new sagas in an overloaded process: a turn's saga exists already.
+        # which holds back new sagas in an overloaded process: a turn was accepted already.
         self.wrapping = replace(as_wrapped, begin=begin, throttle=None)
         self.conversations = conversations
         self.feed = feed
         self.context = context
         self.checkpointer = _checkpointer_of(self.graph, conversations)
-        self.files = AttachmentReader()
         # A ``DeltaChannel`` is rebuilt from the writes of all earlier checkpoints, and stores each value only once.
         channels = cast("dict[str, object]", self.graph.channels)
         self.needs_history = any(isinstance(channel, DeltaChannel) for channel in channels.values())
@@ -128,14 +126,14 @@ class GraphRunner:
         self._owns_loop = loop is None
         self.store = _EmptyStore() if self.graph.store is None else self.graph.store
 
-    async def run(self, given: GraphRunInput) -> GraphRunOutput:
+    async def run(self, given: GraphRunInput, saga: DeferredSaga | None) -> GraphRunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
         try:
             # A client chooses the model's name, which may be the path of a script. It must not read just any file.
             self.context.copy().run(check_model_files, given.turn.model)
         except ModelUnavailable as error:
             raise ApplicationError(str(error), non_retryable=True) from error
-        return await _ServedGraphRun(self, given).run()
+        return await _ServedGraphRun(self, given, saga).run()
 
     def close(self) -> None:
         """Stop the event loop, if this runner has started it."""
@@ -201,23 +199,28 @@ class _ShutdownDrain(RunControl):
 class _ServedGraphRun:
     """One run of a graph for a turn: finds its checkpoint and input, runs it, and returns the messages it added."""
 
-    def __init__(self, runner: GraphRunner, given: GraphRunInput) -> None:
+    def __init__(self, runner: GraphRunner, given: GraphRunInput, saga: DeferredSaga | None) -> None:
         turn = given.turn
         self._runner = runner
         self._given = given
         self._turn = turn
-        self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
-        self._activity_id = activity.info().activity_id
-        self._thread = turn.session or self._saga.id
+        info = activity.info()
+        # The workflow that has started this run: the saga, or for a chat turn's first run, the session.
+        self._workflow = activity.client().get_workflow_handle(info.workflow_id or "", run_id=info.workflow_run_id)
+        self._activity_id = info.activity_id
+        self._thread = turn.session or self._workflow.id
         self._store = runner.checkpointer
         if isinstance(self._store, SqlCheckpointer):
-            # A reset rewinds the numbers of a turn's runs, so they are only comparable within one run of its workflow.
-            issuer = activity.info().workflow_run_id or ""
-            self._store = self._store.with_token(FencingToken(self._thread, issuer, given.client))
+            # A reset rewinds the numbers of a line's runs, so they are only comparable within one run of its workflow.
+            issuer = turn.session or str(info.workflow_run_id)
+            number = turn.turn * _TOKENS_PER_TURN + given.client
+            self._store = self._store.with_token(FencingToken(self._thread, issuer, number))
         self._tenant = turn.principal.tenant
         self._served = ServedRunState(f"t{turn.turn}", waits_for_model=given.waits_for_model)
-        self._transaction = self._begin()
-        self._barrier = CheckpointWriteBarrier(self._transaction, self._served, self._is_current)
+        self._transaction = self._begin(saga)
+        self._barrier = CheckpointWriteBarrier(
+            self._transaction, self._served, self._is_current, is_fenced=isinstance(self._store, SqlCheckpointer)
+        )
         # Runs share the graph, but each has its own checkpointer.
         self._graph = copy(runner.graph)
         self._graph.store = runner.store
@@ -241,12 +244,15 @@ class _ServedGraphRun:
         elif output.is_complete and not self._runner.needs_history:
             await asyncio.to_thread(checkpointer.compact, self._turn.thread.checkpoint)
 
+        messages = added_messages(self._stream_reader.values, self._given.name)
+        # If the graph has added no message, the turn's result has one in its place.
+        answers = max(len(messages), 1)
         thread = ThreadState(
+            messages=self._turn.said + 1 + answers,  # The 1 is the user's message.
             checkpoint=checkpointer.head,
             digest=await self._cache_checkpoint(checkpointer) if output.is_complete else "",
             values=shown_values(self._graph, self._stream_reader.values),
         )
-        messages = added_messages(self._stream_reader.values, self._given.name)
         return output.model_copy(update={"messages": tuple(messages), "thread": thread})
 
     async def _checkpoint_of_previous_run(self) -> str:
@@ -272,8 +278,8 @@ class _ServedGraphRun:
         interrupts = pending_interrupts(paused) if paused else ()
         return resume_command(self._given.answers, interrupts)
 
-    def _begin(self) -> Transaction:
-        """Begin the transaction of this run, and attach it to the turn's saga, which exists already."""
+    def _begin(self, deferred: DeferredSaga | None) -> Transaction:
+        """Begin the transaction of this run, and attach it to the turn's saga."""
         wrapping = self._runner.wrapping
         # An earlier release may have begun the turn, so its policy may name tools that have been renamed since.
         policy = self._turn.graph.policy.renamed(name_index.new_names())
@@ -287,7 +293,10 @@ class _ServedGraphRun:
         # ``client`` is this run's number, by which the saga rejects the requests of earlier runs.
         start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
         transaction = wrapping.begin(options)
-        transaction.switch_to(SagaClient(transaction.engine, self._saga.id, start))
+        if deferred:
+            transaction.switch_to(DeferredSagaClient(transaction.engine, deferred, start))
+        else:
+            transaction.switch_to(SagaClient(transaction.engine, self._workflow.id, start))
         transaction.saga_client.mark_started()
         transaction.earlier = start.earlier
         transaction.served = self._served
@@ -340,10 +349,10 @@ class _ServedGraphRun:
             messages.extend(state.values.get("messages", []))
 
         missing = await self._messages_missing_from_thread()
-        new = provider_messages([*missing, user_message(self._turn.text, self._turn.attachments)])
+        new = provider_messages([*missing, user_message(self._turn)])
         # By this id, ``added_messages`` finds where the turn's answer begins.
         new[-1] = new[-1].model_copy(update={"id": self._given.name})
-        messages += [await self._runner.files.inline(message, self._tenant) for message in new]
+        messages += [await with_files(self._runner.conversations, message) for message in new]
         return {"messages": messages}
 
     async def _messages_missing_from_thread(self) -> Sequence[AnyMessage]:
@@ -413,7 +422,7 @@ class _ServedGraphRun:
     async def _load_progress(self) -> None:
         """Load what earlier runs have stored in the saga, so that their calls are not made again."""
         call_log = self._transaction.call_log
-        call_log.load(await self._saga.query(GraphTurn.progress))
+        call_log.load(await self._workflow.query(GraphTurn.progress))
         # This run resumes the paused one. Otherwise the saga would pause again at this run's end.
         call_log.paused.clear()
         previous_run_was_lost = self._given.checkpoint is None
@@ -485,12 +494,11 @@ class _ServedGraphRun:
         return asyncio.CancelledError() if task.cancelled() else task.exception()
 
     async def _publish_text(self, text: str) -> None:
-        """Append tokens of the answer to the session's feed, under the workflow id that the turn's ticket has."""
+        """Append tokens of the answer to the session's feed, under the id that the turn's ticket has."""
         feed = self._runner.feed
         if not feed:
             return
-        # With ``keep_open``, the turn and its saga are two workflows, which ``relay`` names.
-        turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
+        turn_id = turn_id_of(self._thread, self._turn.turn)
         appending = feed.for_tenant(self._tenant).append(
             self._thread, TEXT, {"saga": turn_id, "text": well_formed(text)}
         )
@@ -501,9 +509,9 @@ class _ServedGraphRun:
         """Ask Temporal whether it still counts this run's activity as running."""
         # The timeout ends this run under a rate limit. If it kept waiting, its heartbeats could use that limit up.
         with unreachable_means("Another run continues the turn"):
-            description = await self._saga.describe(rpc_timeout=_DESCRIBE_TIMEOUT)
+            description = await self._workflow.describe(rpc_timeout=_DESCRIBE_TIMEOUT)
         pending = description.raw_description.pending_activities
-        return any(each.activity_id == self._activity_id for each in pending)
+        return not description.close_time and any(each.activity_id == self._activity_id for each in pending)
 
     def _record_cancel(self) -> None:
         """Mark the run as lost if the cancel comes from a timeout or the worker's exit, and not from its saga."""

@@ -10,7 +10,7 @@ from langgraph.types import Command, Interrupt, StateSnapshot
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.chat.workflows.graph_turn import (
+from countermand.agents.chat.workflows.run_io import (
     INTERRUPT,
     InterruptApprovalArgs,
     RunWaitConditions,

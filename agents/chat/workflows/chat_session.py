@@ -9,50 +9,49 @@ every message goes through this workflow, which gives it a number and runs one t
 
 The session also keeps the conversation's facts: small named values that tools and MCP clients store.
 
-The messages are stored as a ``SessionContext``; the session holds only a reference to it.
+Messages and answers are in the ``ConversationStore``, and the session holds only references to them. After an idle
+hour it leaves its own state there too, and closes. The next message starts it again.
 """
 
-import asyncio
 from collections import deque
+from datetime import timedelta
 from itertools import zip_longest
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from temporalio import workflow
-from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
+from temporalio.client import Client
+from temporalio.common import Priority, RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.agents.chat.session_state import (
     AcceptedTurn,
+    LateRollbackReports,
     MessageEditRequest,
-    SendMessageRequest,
+    MessageRef,
     SessionInput,
     SessionStatus,
-    TurnState,
-)
-from countermand.agents.chat.turn_io import TOOL_MISSING, RelayedTurnIds
-from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.agents.chat.workflows.session_turn import (
-    LateRollbackReports,
-    SessionTurn,
     TurnRequest,
+    TurnState,
     TurnSummary,
-    add_late_reports,
-    after_reset,
-    message_id_of,
-    summary_of_turn,
     turn_id_of,
 )
-from countermand.cache.values import FactConflict, PutFactRequest, SessionFact, SessionFacts
+from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.turn_io import TOOL_MISSING
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.agents.chat.workflows.graph_turn import TURN_DECIDED
+from countermand.agents.chat.workflows.run_io import LONGEST_RUN, RunFailure
+from countermand.cache.values import ContextRef, FactConflict, PutFactRequest, SessionFact, SessionFacts
+from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.access import Ownership
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.reports import SagaReport, is_unresolved
 from countermand.saga.model.serialization import violation
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import Principal
-from countermand.saga.model.workflow_helpers import cancel_workflow, uninterrupted
+from countermand.saga.model.workflow_helpers import cancel_workflow, uninterrupted, wait_until
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000
@@ -64,12 +63,27 @@ MAX_TURNS = 4_000
 SHOWN_TURNS = 100
 """How many of the newest turns a status includes."""
 
+ANSWER_MESSAGE = "answer_message"
+FOLLOW_SAGA = "follow_saga"
+ADD_SETTLEMENTS = "add_settlements"
+STORE_SESSION = "store_session"
+"""The names of ``SessionActivities``."""
+
+_HEARTBEAT_TIMEOUT = timedelta(seconds=10)
+"""After how long a silent worker counts as lost. It sends four heartbeats in that time, which Temporal Cloud bills."""
+
+_CHECK_BACKOFF = Backoff(5, 3600)
+"""The pauses between checks that a turn's saga was not terminated, in which case it sends no signal."""
+
 # The types of the errors with which a session refuses a message. ``ChatClient`` raises the exceptions of these names.
 CLOSED = "SessionClosed"
 NOT_OWNER = "AccessDenied"
 BUSY = "SessionBusy"
 KEY_REUSED = "IdempotencyError"
 NOT_EDITABLE = "MessageNotEditable"
+
+
+_OptionalSummary: Any = TurnSummary | None
 
 
 class _AcceptedMessage(NamedTuple):
@@ -95,57 +109,71 @@ class ChatSession:
             _AcceptedMessage(*message) for message in zip_longest(start.turn_ids, start.contents, fillvalue="")
         ]
         self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
+        # The messages whose turns have not ended. The first is being answered.
         self._queue = deque(start.queued)
         self._ended_turns = len(start.turn_ids) - len(start.queued)
-        self._child_started = False
+        self._decided_turn = 0
 
         # How the turns have ended. ``SessionInput`` describes each of these.
         self._rolled_back = {*start.rolled_back}
         self._kept_turns = [*start.kept_turns]
         self._unresolved_sagas = {*start.unresolved_sagas}
-        self._open_since = start.open_since
+        self._open_saga = start.open_saga
         # The reports of rollbacks that have ended after their turns, and that the context does not mention yet.
         self._late_reports: list[SagaReport] = []
 
         # Reasons for this run to end.
         self._closed = start.closed
-        self._cancelled = False
         self._is_history_outdated = False
+        self._is_ending = False
 
     @workflow.run
     async def run(self, start: SessionInput) -> SessionStatus:
-        """Serve turns until the session is closed or cancelled, and continue as new whenever the history is long."""
-        try:
-            await self._serve_turns(last_turn=self._ended_turns + start.turns_per_run)
-        except asyncio.CancelledError:
-            self._closed = True
-            self._cancelled = True
-
-        # An update that is still running when this run ends would fail for its client.
-        await uninterrupted(workflow.wait_condition(workflow.all_handlers_finished))
-        while self._late_reports:
-            await uninterrupted(self._add_late_reports())
-        if workflow.cancellation_reason() is not None:
-            # The cancel may have arrived during the waits above, which ignore it.
-            self._cancelled = True
-
-        has_more_to_serve = bool(self._queue) or not self._closed
-        if has_more_to_serve and not self._cancelled:
-            workflow.continue_as_new(self._next_input())
-        await self._abandon_open_saga("the conversation was closed")
+        """Serve turns until the session is idle, closed or cancelled. Continue as new whenever the history is long."""
+        # A cancel must not interrupt anything: the running turn rolls back, and the context has to record that too.
+        idle_state = await uninterrupted(self._serve(start))
+        is_over = _is_cancelled() or (self._closed and not self._queue)
+        state = self._next_input(is_stored=idle_state is not None)
+        if is_over:
+            await uninterrupted(self._close_for_good(is_stored=state.is_stored))
+        elif state != idle_state:
+            workflow.continue_as_new(state)
         return self.status()
 
-    async def _serve_turns(self, last_turn: int) -> None:
-        """Run turns up to ``last_turn``. Return earlier if the session ends, or needs a new history."""
-        while self._ended_turns < last_turn and not self._cancelled and not self._needs_new_history():
-            await workflow.wait_condition(self._can_proceed)
+    async def _serve(self, start: SessionInput) -> SessionInput | None:
+        """Do this run's work. If the session has become idle, return the state that it has stored."""
+        if start.is_stored:
+            # If this run is terminated, nothing may continue from that copy, and use the numbers of turns again.
+            await _execute(STORE_SESSION, self._id, None)
+        idle_state = await self._serve_turns(last_turn=self._ended_turns + start.turns_per_run)
+
+        # An update that is still running when this run ends would fail for its client.
+        self._is_ending = True
+        await workflow.wait_condition(workflow.all_handlers_finished)
+        while self._late_reports:
+            await self._add_late_reports()
+        return idle_state
+
+    async def _serve_turns(self, last_turn: int) -> SessionInput | None:
+        """Run turns up to ``last_turn``. Return earlier if the session is idle, ends, or needs a new history."""
+        while self._ended_turns < last_turn and not self._must_end():
             if self._late_reports:
                 await self._add_late_reports()
             elif self._queue:
-                await self._run_turn(self._queue.popleft())
-            else:
-                # Nothing is left to do, so the session was closed, or needs a new history.
-                return
+                await self._run_turn()
+            elif self._closed:
+                break
+            elif not await wait_until(self._can_proceed, within=self._start.idle_after, summary="the next message"):
+                idle_state = self._next_input(is_stored=True)
+                await _execute(STORE_SESSION, self._id, idle_state)
+                return idle_state
+        return None
+
+    async def _close_for_good(self, *, is_stored: bool) -> None:
+        if is_stored:
+            await _execute(STORE_SESSION, self._id, None)
+        if self._open_saga:
+            await cancel_workflow(self._open_saga, "the conversation was closed")
 
     @workflow.signal(name="countermand.renew_history")
     def renew_history(self, _reason: str) -> None:
@@ -153,7 +181,7 @@ class ChatSession:
         self._is_history_outdated = True
 
     @workflow.update(name="countermand.say")
-    async def say(self, message: SendMessageRequest) -> AcceptedTurn:
+    async def say(self, message: MessageRef) -> AcceptedTurn:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
         is_new = self._is_new(message)
         if is_new:
@@ -163,18 +191,17 @@ class ChatSession:
         ticket = self._ticket(self._turn_by_id[message.turn_id])
         return ticket.model_copy(update={"is_repeat": not is_new})
 
-    def _is_new(self, message: SendMessageRequest) -> bool:
+    def _is_new(self, message: MessageRef) -> bool:
         """Whether a message needs a turn. A repeat needs one only if its earlier turn was rolled back."""
         earlier_turn = self._turn_by_id.get(message.turn_id)
         return earlier_turn is None or earlier_turn in self._rolled_back
 
     @say.validator
-    def _check_say(self, message: SendMessageRequest) -> None:
+    def _check_say(self, message: MessageRef) -> None:
         # Checked here, because a client's own check would lose a race between two first messages.
-        ownership = Ownership.of(Principal(user=self._start.user, tenant=self._start.tenant))
-        if not ownership.may_control(Principal(user=message.by, tenant=message.tenant)):
+        if not Ownership.of(self._start.owner).may_control(message.sender):
             raise ApplicationError("it belongs to another user: start a new one", type=NOT_OWNER)
-        if self._closed or workflow.cancellation_reason() is not None:
+        if self._closed or _is_cancelled():
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
         earlier_turn = self._turn_by_id.get(message.turn_id)
         if earlier_turn is not None and self._accepted[earlier_turn - 1].content != message.content:
@@ -190,10 +217,28 @@ class ChatSession:
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
         if len(self._accepted) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)
-        if len(self._queue) >= MAX_QUEUED:
+        if len(self._queue) > MAX_QUEUED:
             raise ApplicationError(
                 f"{MAX_QUEUED} turns are already waiting: send the message again when one has ended", type=BUSY
             )
+
+    @workflow.update(name="countermand.wait_for_turn")
+    async def wait_for_turn(self, turn: int) -> bool:
+        """Wait until a turn has ended. Returns False if this run of the workflow ends first."""
+        await workflow.wait_condition(lambda: turn <= self._ended_turns or self._is_ending)
+        return turn <= self._ended_turns
+
+    @workflow.signal(name="countermand.cancel_turn")
+    def cancel_turn(self, turn: int, reason: str) -> None:
+        """Stop and undo a turn that is running or queued."""
+        index = turn - self._ended_turns - 1
+        if 0 <= index < len(self._queue):
+            self._queue[index] = self._queue[index].model_copy(update={"cancel_reason": reason or "it was cancelled"})
+
+    @workflow.signal(name=TURN_DECIDED)
+    def turn_decided(self, turn: int) -> None:
+        """Learn that a turn's saga has ended, or has an answer."""
+        self._decided_turn = max(self._decided_turn, turn)
 
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: MessageEditRequest) -> str:
@@ -228,7 +273,7 @@ class ChatSession:
             context=self._context,
             reports=reports,
         )
-        self._context = await add_late_reports(late)
+        self._context = await _execute(ADD_SETTLEMENTS, late, result_type=ContextRef | None)
         # More reports may have arrived meanwhile.
         del self._late_reports[: len(reports)]
 
@@ -237,17 +282,18 @@ class ChatSession:
                 self._unresolved_sagas.add(report.id)
             else:
                 self._unresolved_sagas.discard(report.id)
-
-        if self._open_since and any(report.id == self._saga_id(self._open_since) for report in reports):
-            # The open saga has ended between two turns, as when no reply came in time. The next message begins another.
-            self._open_since = None
+            if report.id == self._open_saga:
+                # It has ended between two turns, as when no reply came in time. The next message begins another.
+                self._open_saga = None
 
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
         turns = range(1, len(self._accepted) + 1)
         newest = tuple(self._ticket(turn) for turn in turns[-SHOWN_TURNS:])
-        return SessionStatus(session=self._id, tenant=self._start.tenant, context=self._context, turns=newest)
+        return SessionStatus(
+            session=self._id, tenant=self._start.tenant, context=self._context, turns=newest, open_saga=self._open_saga
+        )
 
     @workflow.query(name="countermand.facts")
     def facts(self) -> SessionFacts:
@@ -302,131 +348,166 @@ class ChatSession:
     def _state_of(self, turn: int) -> TurnState:
         if turn <= self._ended_turns:
             return TurnState.ENDED
-        # The next turn starts at once, unless the session was cancelled: then it never does.
-        if turn == self._ended_turns + 1 and not self._cancelled:
-            return TurnState.RUNNING
-        return TurnState.QUEUED
-
-    def _saga_id(self, turn: int) -> str:
-        """The id of the saga that a turn begins."""
-        return f"{self._id}/s{turn}" if self._start.graph.keep_open else turn_id_of(self._id, turn)
+        return TurnState.RUNNING if turn == self._ended_turns + 1 else TurnState.QUEUED
 
     def _can_proceed(self) -> bool:
-        return bool(self._queue or self._late_reports) or self._closed or self._needs_new_history()
+        return bool(self._queue or self._late_reports) or self._closed or self._must_end()
 
-    def _needs_new_history(self) -> bool:
-        return self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
+    def _must_end(self) -> bool:
+        """Whether this run starts no further turn."""
+        return _is_cancelled() or self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
 
-    async def _run_turn(self, message: SendMessageRequest) -> None:
-        """Run the next turn to its end. If the session is cancelled meanwhile, cancel the turn, and still wait."""
-        turn = self._ended_turns + 1
-        if message.edit:
+    async def _run_turn(self) -> None:
+        """Run the next turn to its end, and record how it has ended."""
+        if edit := self._queue[0].edit:
             # The edited turn and all later ones are withdrawn. The client has undone their sagas, also an open one.
-            del self._kept_turns[self._kept_turns.index(message.edit.turn) :]
-            self._open_since = None
-        relay = self._join_open_saga(turn) if self._start.graph.keep_open else None
+            del self._kept_turns[self._kept_turns.index(edit.turn) :]
+            self._open_saga = None
+        request = self._request()
 
-        request = TurnRequest(
+        # Only a saga can tell whether the turn has run before a reset. And an open saga makes its own runs.
+        is_left_to_saga = not request.begins_saga or self._cancel_reason() or first_reached_after_reset(request.saga_id)
+        ended = RunFailure() if is_left_to_saga else await self._first_run(request)
+        summary = ended if isinstance(ended, TurnSummary) else await self._wait_for_saga(ended)
+
+        self._queue.popleft()
+        self._ended_turns = request.turn
+        self._context = summary.context
+        self._open_saga = request.saga_id if summary.ending is TurnOutcome.OPEN else None
+        # A terminated saga, which has no outcome, is yet to be undone by its recovery.
+        if summary.ending in {None, TurnOutcome.COMPENSATING, TurnOutcome.NEEDS_ATTENTION}:
+            self._unresolved_sagas.add(request.saga_id)
+        if summary.ending is not None:
+            self._kept_turns.append(request.turn)
+        # Only a saga's first message may be tried again. A later one, such as "yes", means nothing by itself.
+        if request.begins_saga and summary.ending is TurnOutcome.COMPENSATED:
+            self._rolled_back.add(request.turn)
+
+    async def _first_run(self, request: TurnRequest) -> TurnSummary | RunFailure:
+        """Answer a message in one activity. After a ``RunFailure``, the turn's saga has to finish the turn."""
+        run = workflow.start_activity(
+            ANSWER_MESSAGE,
+            request,
+            result_type=_OptionalSummary,
+            task_queue=request.graph.queue_of_runs(request.task_queue),
+            start_to_close_timeout=LONGEST_RUN,
+            heartbeat_timeout=_HEARTBEAT_TIMEOUT,
+            # The saga has to know of a loss: it decides whether the turn can continue, and where.
+            retry_policy=RetryPolicy(maximum_attempts=1),
+            cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+        )
+
+        def is_over() -> bool:
+            return run.done() or self._decided_turn == request.turn
+
+        await workflow.wait_condition(lambda: is_over() or bool(self._cancel_reason()))
+        was_cancelled = not is_over()
+        if was_cancelled:
+            # The run would learn of a cancel only with its next heartbeat. A cancelled saga refuses its calls at once.
+            await self._follow_saga(None)
+            await workflow.wait_condition(is_over)
+        run.cancel()
+        try:
+            summary: TurnSummary | None = await run
+        except ActivityError as error:
+            return RunFailure.of(error)
+        return RunFailure() if was_cancelled or summary is None else summary
+
+    async def _wait_for_saga(self, failure: RunFailure) -> TurnSummary:
+        """Leave the running turn to its saga, and wait for the answer. That may take days, and holds no worker."""
+        pauses = _CHECK_BACKOFF.seconds()
+        while True:
+            self._decided_turn = 0
+            known = self._news()
+            if summary := await self._follow_saga(failure):
+                return summary
+            pause = timedelta(seconds=next(pauses))
+            await wait_until(lambda known=known: self._news() != known, within=pause, summary="the turn's saga")
+
+    def _news(self) -> object:
+        """What makes the session look at the running turn's saga at once: its signal, a cancel, or another message."""
+        return self._decided_turn, self._cancel_reason(), len(self._accepted)
+
+    async def _follow_saga(self, failure: RunFailure | None) -> TurnSummary | None:
+        return await _execute(FOLLOW_SAGA, self._request(), failure, result_type=_OptionalSummary)
+
+    def _cancel_reason(self) -> str:
+        """Why the running turn has to stop; empty if it need not."""
+        if _is_cancelled():
+            return workflow.cancellation_reason() or "the session was cancelled"
+        return self._queue[0].cancel_reason
+
+    def _request(self) -> TurnRequest:
+        """The input of the running turn's activities."""
+        turn = self._ended_turns + 1
+        return TurnRequest(
             session=self._id,
-            tenant=self._start.tenant,
             turn=turn,
-            message=message,
+            message=self._queue[0].model_copy(update={"cancel_reason": self._cancel_reason()}),
             context=self._context,
+            saga_id=self._open_saga or turn_id_of(self._id, turn),
+            # Only the workers of the graph's application have the graph's undos.
+            task_queue=self._start.graph.task_queue or self._start.task_queue,
             graph=self._start.graph,
             model=self._start.model,
             options=self._start.options,
-            relay=relay,
             unresolved_sagas=tuple(sorted(self._unresolved_sagas)),
         )
-        child = asyncio.create_task(self._run_child(request))
-        try:
-            await asyncio.shield(child)
-        except asyncio.CancelledError:
-            self._closed = True
-            await uninterrupted(self._cancel_child(turn))
-            await uninterrupted(child)
-            # The cancel is delivered only once, and queued turns must not start after it.
-            self._cancelled = True
-        self._ended_turns = turn
 
-    def _join_open_saga(self, turn: int) -> RelayedTurnIds:
-        """Assign a turn to the saga that waits for a message. If none waits, the turn begins one."""
-        if self._open_since is None:
-            self._open_since = turn
-        saga_id = self._saga_id(self._open_since)
-        return RelayedTurnIds(turn=turn_id_of(self._id, turn), saga=saga_id, continues=self._open_since < turn)
-
-    async def _cancel_child(self, turn: int) -> None:
-        """Cancel a turn with the session's reason; the caller still waits for its answer."""
-        await workflow.wait_condition(lambda: self._child_started)
-        reason = workflow.cancellation_reason() or "the session was cancelled"
-        await cancel_workflow(message_id_of(self._id, turn), reason)
-
-    async def _run_child(self, request: TurnRequest) -> None:
-        """Run a turn's ``SessionTurn``, and record how the turn has ended."""
-        summary = await self._summary_of(request)
-        if summary is None:
-            # The context stays as it was. By default, a summary has no outcome, and assumes effects.
-            summary = TurnSummary(context=self._context)
-        self._context = summary.context
-
-        # The saga of a terminated turn, which has no outcome, is yet to be undone by its recovery.
-        if summary.ending in {None, TurnOutcome.COMPENSATING, TurnOutcome.NEEDS_ATTENTION}:
-            self._unresolved_sagas.add(self._saga_id(self._open_since or request.turn))
-        if summary.ending is None:
-            await self._abandon_open_saga("its turn was terminated")
-            return
-
-        self._kept_turns.append(request.turn)
-        # Without ``keep_open``, no saga is ever open, and each turn begins one.
-        begins_saga = self._open_since in {None, request.turn}
-        if summary.ending is not TurnOutcome.OPEN:
-            self._open_since = None
-        # Only a saga's first message may be tried again. A later one, such as "yes", means nothing by itself.
-        if begins_saga and summary.ending is TurnOutcome.COMPENSATED:
-            self._rolled_back.add(request.turn)
-
-    async def _summary_of(self, request: TurnRequest) -> TurnSummary | None:
-        """Run a turn, and return how it has ended; None if its ``SessionTurn`` was terminated."""
-        message_id = message_id_of(self._id, request.turn)
-        self._child_started = False
-        try:
-            handle = await workflow.start_child_workflow(
-                SessionTurn.run,
-                request,
-                id=message_id,
-                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-                search_attributes=owned_by(request.options, Principal(user=request.message.by, tenant=request.tenant)),
-            )
-        except WorkflowAlreadyStartedError:
-            # The turn was started before this session was reset: it must not run again.
-            self._child_started = True
-            return await after_reset(summary_of_turn, message_id)
-        self._child_started = True
-        try:
-            return await handle
-        except ChildWorkflowError:
-            return None
-
-    async def _abandon_open_saga(self, reason: str) -> None:
-        """Roll back the saga that waits for a message, if there is one."""
-        if self._open_since is not None:
-            await uninterrupted(cancel_workflow(self._saga_id(self._open_since), reason))
-            self._open_since = None
-
-    def _next_input(self) -> SessionInput:
+    def _next_input(self, *, is_stored: bool) -> SessionInput:
         return self._start.model_copy(
             update={
+                "is_stored": is_stored,
                 "context": self._context,
                 "turn_ids": tuple(message.turn_id for message in self._accepted),
                 "contents": tuple(message.content for message in self._accepted),
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
                 "unresolved_sagas": tuple(sorted(self._unresolved_sagas)),
-                "open_since": self._open_since,
+                "open_saga": self._open_saga,
                 "queued": tuple(self._queue),
                 "closed": self._closed,
                 "facts": tuple(self._facts.values()),
             }
         )
+
+
+def _is_cancelled() -> bool:
+    return workflow.cancellation_reason() is not None
+
+
+async def _execute(name: str, *args: object, result_type: Any = None) -> Any:  # noqa: ANN401 - of that type
+    """Run one of ``SessionActivities`` until it succeeds. While the database is down, the conversation waits."""
+    return await workflow.execute_activity(
+        name,
+        args=args,
+        result_type=result_type,
+        start_to_close_timeout=timedelta(minutes=2),
+        heartbeat_timeout=_HEARTBEAT_TIMEOUT,
+        retry_policy=RetryPolicy(maximum_interval=timedelta(seconds=10)),
+    )
+
+
+async def start_session(client: Client, session: str, start: SessionInput) -> None:
+    """Start a session's workflow, unless it runs. Raises ``WorkflowAlreadyStartedError`` if it has closed for good."""
+    # Turn numbers are part of saga ids, which are never reused. So only the stored state continues a closed session.
+    reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE if start.is_stored else WorkflowIDReusePolicy.REJECT_DUPLICATE
+    await client.start_workflow(
+        ChatSession.run,
+        start,
+        id=session,
+        task_queue=start.task_queue,
+        id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+        id_reuse_policy=reuse,
+        search_attributes=owned_by(start.options, start.owner),
+        # The session's activities inherit this key, so that tenants share busy workers equally.
+        priority=Priority(fairness_key=start.tenant),
+    )
+
+
+async def reopen_session(client: Client, session: str) -> bool:
+    """Start the workflow of a session that has closed because it was idle. Returns False for any other session."""
+    state = await conversations_of(client).read_idle_session(session)
+    if state is not None:
+        await start_session(client, session, state)
+    return state is not None

@@ -8,8 +8,8 @@ own: a run of the graph, as an activity (``agents/chat/serving/graph_runner.py``
 - The run is lost with its worker. This workflow starts the next run, which continues from the last checkpoint.
 - The run's model is unavailable. This workflow does the same after a pause, until the recovery deadline.
 
-With ``keep_open``, one saga spans several turns. ``RelayedTurnInbox`` receives their messages and sends back their
-results. Each such turn is a ``RelayedTurn`` workflow, and its input has a ``relay``.
+A chat's saga is started only when it is needed, so its first run is an activity of the session, and this workflow is
+told how that run has ended. With ``keep_open``, the session also sends it the later messages.
 
 If no worker has a release that can continue a run, the turn is held until one does.
 """
@@ -17,46 +17,53 @@ If no worker has a release that can continue a run, the turn is held until one d
 import asyncio
 import json
 from collections.abc import Awaitable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import count
 from typing import Any
 
-from langchain_core.messages import AIMessage
-from pydantic import BaseModel, Field, JsonValue
+from pydantic import JsonValue
 from temporalio import workflow
-from temporalio.api.history.v1 import HistoryEvent
-from temporalio.client import Client
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
+from temporalio.exceptions import ActivityError
 from typing_extensions import override
 
-from countermand.agents.chat.served_graph import queue_of_runs
-from countermand.agents.chat.store import EXPIRED
 from countermand.agents.chat.turn_io import (
     BatchLineWait,
-    ThreadState,
     TurnInput,
     TurnResult,
     notice_for,
     report_waits,
     wait_of,
+    without_answer,
 )
-from countermand.agents.messages import Message
-from countermand.saga.execution.executor import SagaExecutor
+from countermand.agents.chat.workflows.run_io import (
+    INTERRUPT,
+    LONGEST_RUN,
+    MODEL_OUTAGE,
+    GraphRunInput,
+    GraphRunOutput,
+    InterruptApprovalArgs,
+    RunFailure,
+    RunWaitConditions,
+    StaticBreakpoint,
+)
 from countermand.saga.execution.resets import first_reached_after_reset
-from countermand.saga.execution.residuals_workflow import SETTLED
-from countermand.saga.history.temporal_queries import if_found, initial_state
+from countermand.saga.execution.residuals_workflow import tell_session
+from countermand.saga.history.temporal_queries import initial_state
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed, TemporalUnreachable
-from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
+from countermand.saga.model.exception_formatting import as_time, for_developer
 from countermand.saga.model.ids import HELD
-from countermand.saga.model.model_usage import ModelUsage
-from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause, SagaState, undid_nothing
-from countermand.saga.model.tool_descriptor import ToolDescriptor
-from countermand.saga.model.types import FrozenModel, JsonObject
-from countermand.saga.model.workflow_helpers import missed_heartbeat, uninterrupted, wait_until, workflow_logger
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaState, undid_nothing
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.workflow_helpers import (
+    signal_workflow,
+    uninterrupted,
+    wait_until,
+    workflow_logger,
+)
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import CallOrigin, ValidatedCall
 from countermand.saga.policy.limits import SessionPolicyState
@@ -64,19 +71,11 @@ from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
     RISK,
     ApplicationSagaInput,
-    ClientDecision,
     ClientRequest,
     EndRequest,
-    ModelDecision,
 )
 
 RUN_GRAPH = "run_graph"
-
-MODEL_OUTAGE = "ModelOutage"
-"""The failure of a run whose model is unavailable. Its saga is still open."""
-
-INTERRUPT = "interrupt"
-"""The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
 
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
@@ -87,84 +86,11 @@ _HOLD_BACKOFF = Backoff(1, 300, factor=1.5)
 _LOSS_BACKOFF = Backoff(0.1)
 """The pauses after runs that have failed with an error."""
 
-_LONGEST_RUN = timedelta(days=365)
+_SESSION_BACKOFF = Backoff(10, 3600)
+"""The pauses between checks that the session, which makes the first run, was not terminated."""
 
-NEXT_MESSAGE = "countermand.next_message"
-"""The signal to an open saga: its next turn, or None to find out whether its workflow still runs."""
-
-ANSWERED = "countermand.answered"
-"""The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
-
-_WITH_DECISIONS = {"countermand.call", "countermand.pause", "countermand.end"}
-"""The updates and signals in which a run reports its model calls."""
-
-
-class InterruptApprovalArgs(FrozenModel):
-    """An interrupt of the graph, as a call for a person to decide."""
-
-    tool: ToolDescriptor
-    args: JsonObject
-
-
-class StaticBreakpoint(FrozenModel):
-    """A stop at a static breakpoint. ``checkpoints`` identifies it: those of the graph and its stopped subgraphs."""
-
-    checkpoints: tuple[str, ...]
-    questions: tuple[InterruptApprovalArgs, ...]
-
-
-class RunWaitConditions(FrozenModel):
-    """What a stopped run is waiting for. It is empty if the run stopped because its worker is exiting.
-
-    Attributes:
-        approvals: The ids of its calls' requests for approval.
-        pending: Its calls whose results come later.
-        questions: The graph's own interrupts. One that asks for a review has an approval request for each call.
-        breakpoint: The static breakpoint at which it has stopped, or may have stopped.
-    """
-
-    approvals: tuple[str, ...] = ()
-    pending: tuple[PendingStep, ...] = ()
-    questions: dict[str, tuple[InterruptApprovalArgs, ...]] = Field(default={})
-    breakpoint: StaticBreakpoint | None = None
-
-
-class GraphRunInput(FrozenModel):
-    """A run of the graph for a turn.
-
-    Attributes:
-        name: Identifies the turn in its thread, even if an earlier conversation had the same id.
-        client: The run's number within the saga, which accepts requests only from the latest run.
-        checkpoint: Where the turn's last run has stopped. It is empty for the first run, and None after a loss.
-        answers: The resume values for the previous run's interrupts.
-        has_waited: Whether the run directly follows a wait.
-        has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
-        waits_for_model: Whether another run follows if the model is unavailable. If not, that error ends the saga.
-    """
-
-    turn: TurnInput
-    name: str
-    client: int = 0
-    checkpoint: str | None = ""
-    answers: JsonObject = Field(default={})
-    has_waited: bool = False
-    has_committed: bool = False
-    waits_for_model: bool = True
-
-
-class GraphRunOutput(FrozenModel):
-    """What a turn has added to the conversation so far, and what its run has read.
-
-    Attributes:
-        is_complete: Whether the graph has reached its end, so that the next turn can continue its ``thread``.
-        waits: None if the run was the turn's last.
-    """
-
-    messages: tuple[Message, ...] = ()
-    thread: ThreadState = ThreadState()
-    is_complete: bool = False
-    waits: RunWaitConditions | None = None
-    seen: SessionPolicyState = Field(default_factory=SessionPolicyState)
+TURN_DECIDED = "countermand.turn_decided"
+"""The signal to a session, with the number of a turn whose saga has ended or has an answer. 0 is only a ping."""
 
 
 @dataclass
@@ -186,13 +112,12 @@ def transaction_of(turn: TurnInput) -> ApplicationSagaInput:
     """Return the options with which a turn's saga starts."""
     return ApplicationSagaInput(
         lease=turn.graph.lease,
-        # A command names a graph by its import path, whose last part is the agent's name in the audit log.
-        agent=turn.graph.name.rpartition(".")[2] or None,
+        agent=turn.graph.agent,
         session=turn.session,
         policy=turn.graph.policy,
         principal=turn.principal,
         # An attached file is often a third party's text, so it counts as an untrusted read.
-        earlier=turn.session_state.merged(SessionPolicyState(tainted=bool(turn.attachments))),
+        earlier=turn.session_state.merged(SessionPolicyState(tainted=turn.has_files)),
         options=turn.options,
         rollback=turn.graph.rollback,
     )
@@ -208,7 +133,11 @@ class GraphTurn(ApplicationSaga):
     @workflow.init
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
-        self._turns = RelayedTurnInbox(self._saga, turn)
+        # The turn that is being answered, or was answered last; and the newest for which the session waits.
+        self._turn = turn
+        self._awaited_turn: TurnInput | None = None
+        self._awaits_message = False
+        self._last_result: TurnResult | None = None
         # What the current turn has produced so far, and how many of the guard's verdicts belong to earlier turns.
         self._output = GraphRunOutput()
         self._earlier_verdicts = 0
@@ -223,6 +152,11 @@ class GraphTurn(ApplicationSaga):
         self._outage: _ModelOutage | None = None
         self._model_wait: BatchLineWait | None = None
         self._heartbeat_timeout = turn.heartbeat_timeout
+        self._first_run: GraphRunOutput | RunFailure | None = None
+        self._has_run_in_session = bool(turn.message_id)
+        # The requests of that run may be handled before ``run`` starts.
+        self._client = int(self._has_run_in_session)
+        self._record_message()
 
     @workflow.run
     @override
@@ -236,8 +170,40 @@ class GraphTurn(ApplicationSaga):
                 self._running.cancel()
             await uninterrupted(workflow.wait_condition(self._running.done))
         result = await self._result()
-        await self._turns.close()
+        if self._awaits_message:
+            # The saga has ended between two turns, so no turn's result will tell the conversation.
+            await uninterrupted(tell_session(turn.session, self._saga.report()))
+        await self._publish(result)
         return result
+
+    @workflow.signal(name="countermand.first_run_returned")
+    def first_run_returned(self, output: GraphRunOutput) -> None:
+        """Take the output of the session's run, unless that run was given up first."""
+        self._first_run = self._first_run or output
+
+    @workflow.signal(name="countermand.continue_turn")
+    def continue_turn(self, turn: TurnInput, failure: RunFailure | None) -> None:
+        """Answer a turn, and then signal its session. ``failure`` ends the session's run, unless that has returned."""
+        self._first_run = self._first_run or failure
+        if turn.turn >= (self._awaited_turn or self._turn).turn:
+            self._awaited_turn = turn
+
+    @workflow.query(name="countermand.last_result")
+    def last_result(self) -> TurnResult | None:
+        """The result of the turn that was answered last."""
+        return self._last_result
+
+    async def _publish(self, result: TurnResult) -> None:
+        self._last_result = result
+        if self._awaited_turn:
+            await self._signal_session(self._awaited_turn.turn)
+
+    async def _signal_session(self, turn: int) -> bool:
+        return await uninterrupted(signal_workflow(self._turn.session or "", TURN_DECIDED, turn))
+
+    def _record_message(self) -> None:
+        if user := self._turn.principal.user:
+            self._saga.journal.record_message(self._turn.text, by=user)
 
     @override
     def _record(self, request: ClientRequest) -> None:
@@ -263,20 +229,33 @@ class GraphTurn(ApplicationSaga):
     async def _wait_for_next_message(self) -> None:
         """Send the result of the turn that has left the saga open, and prepare for the next turn."""
         # The run has paused the saga for the time of ``keep_open``, which is now the lease's duration.
-        result = await self._result(open_until=workflow.now() + self._lease.duration)
+        deadline = workflow.now() + self._lease.duration
+        result = await self._result(open_until=deadline)
         # A turn's result has only that turn's usage, messages and verdicts.
         self._models.usage = {}
-        await self._turns.advance(result, self._lease.duration)
+        self._awaits_message = True
+        await self._publish(result)
+        self._saga.check_open()
+
+        def newest() -> TurnInput:
+            return self._awaited_turn or self._turn
+
+        if not await wait_until(
+            lambda: newest().turn > result.turn, within=self._lease.duration, summary="the next message"
+        ):
+            raise SagaFailed(RollbackCause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
+        self._turn = newest()
+        self._awaits_message = False
+        self._record_message()
         self._output = GraphRunOutput()
         self._earlier_verdicts = len(self._guard.verdicts)
 
     async def _take_turn(self) -> None:
         """Start to answer the current message, and wait until it is answered or the saga is over."""
-        self._turns.record_message()
-        turn = self._turns.current
+        turn = self._turn
         self._lease.awaits_message = False
         # As in ``transaction_of``: the files of a later message count as an untrusted read too.
-        self._guard.seen = self._guard.seen.merged(SessionPolicyState(tainted=bool(turn.attachments)))
+        self._guard.seen = self._guard.seen.merged(SessionPolicyState(tainted=turn.has_files))
         if turn.refusal:
             raise SagaFailed(RollbackCause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
 
@@ -287,24 +266,23 @@ class GraphTurn(ApplicationSaga):
 
     async def _answer_turn(self, turn: TurnInput) -> None:
         """Start one run after another, until the graph has finished or the turn can't continue."""
-        name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
+        name = turn.message_id or workflow.info().first_execution_run_id
         run = GraphRunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name)
         losses = 0
         while True:
-            try:
-                output = await self._run_graph(run)
-            except ActivityError as error:
-                if await self._held_for_release(error):
+            output = await self._next_run(run)
+            if isinstance(output, RunFailure):
+                if await self._held_for_release(output):
                     # The run has not begun its graph, so the next gets the same input, and this counts as no loss.
                     continue
-                if isinstance(error.cause, ApplicationError) and error.cause.type == MODEL_OUTAGE:
-                    await self._wait_for_model(error.cause.next_retry_delay)
+                if output.error_type == MODEL_OUTAGE:
+                    await self._wait_for_model(output.retry_after)
                 else:
                     losses += 1
-                    if losses == MAX_LOSSES or _is_final(error):
-                        self._give_up(_why_not_run(error))
+                    if losses == MAX_LOSSES or output.is_final:
+                        self._give_up(output.explanation)
                         return
-                    await self._record_lost_run(error, losses)
+                    await self._record_lost_run(output, losses)
                 run = self._from_last_checkpoint(run)
             else:
                 self._output = output
@@ -326,32 +304,28 @@ class GraphTurn(ApplicationSaga):
     def _conclude(self, turn: TurnInput, output: GraphRunOutput) -> None:
         """End the saga after a turn's last run, unless it has ended already or waits for the next message."""
         if output.is_complete:
-            # If the graph has added no message, ``_result`` adds one in its place.
-            answers = max(len(output.messages), 1)
-            messages_seen = turn.said + 1 + answers  # The 1 is the user's message.
-            self._thread = output.thread.model_copy(update={"messages": messages_seen})
-        if turn.relay is None:
+            self._thread = output.thread
+        if not (turn.message_id and turn.graph.keep_open):
             # No further message can arrive. If the run has ended the saga, this reason is never used.
             self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
 
-    async def _held_for_release(self, error: ActivityError) -> bool:
+    async def _held_for_release(self, failure: RunFailure) -> bool:
         """If a worker's code can't continue the run, wait for another release, and return whether to try again.
 
         The turn waits for as long as it would for an approval. The workflow's memo tells ``doctor`` what is missing.
         """
-        cause = error.cause
-        if not isinstance(cause, ApplicationError) or cause.type != IncompatibleRelease.__name__:
+        if failure.error_type != IncompatibleRelease.__name__:
             return False
 
         if self._held_since is None:
             self._held_since = workflow.now()
         waited = workflow.now() - self._held_since
         if waited >= self._start.policy.approval_within:
-            self._give_up(_why_not_run(error))
+            self._give_up(failure.explanation)
             return False
 
         pause = _HOLD_BACKOFF.after_waiting(waited)
-        workflow.upsert_memo({HELD: cause.message})
+        workflow.upsert_memo({HELD: failure.message})
         await wait_until(self._is_over, within=pause)
         workflow.upsert_memo({HELD: ""})
         return not self._is_over()
@@ -381,15 +355,15 @@ class GraphTurn(ApplicationSaga):
             return bool(self._saga.options.recovery_time)
         return workflow.now() < self._outage.deadline
 
-    async def _record_lost_run(self, error: ActivityError, losses: int) -> None:
+    async def _record_lost_run(self, failure: RunFailure, losses: int) -> None:
         """Prepare for the run that replaces a lost one."""
-        if isinstance(error.cause, ApplicationError):
+        if failure.error_type is not None:
             # The run's worker is alive, but can't reach something, such as the database.
             await workflow.sleep(_LOSS_BACKOFF.after_retries(losses))
-            if error.cause.type == TemporalUnreachable.__name__:
+            if failure.error_type == TemporalUnreachable.__name__:
                 # Under a rate limit, Temporal serves heartbeats first. Fewer of them let the other requests through.
                 self._heartbeat_timeout = max(self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
-        if missed_heartbeat(error) and losses > 1:
+        if failure.missed_heartbeat and losses > 1:
             # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
             longer = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
             self._heartbeat_timeout = max(self._heartbeat_timeout, longer)
@@ -406,14 +380,38 @@ class GraphTurn(ApplicationSaga):
         has_waited = waits != RunWaitConditions()
         return run.model_copy(update={"checkpoint": checkpoint, "answers": resume_values, "has_waited": has_waited})
 
+    async def _next_run(self, run: GraphRunInput) -> GraphRunOutput | RunFailure:
+        """Start a run, unless the session has, and return how it has ended. A cancel stops the run, and still waits."""
+        if self._has_run_in_session:
+            self._has_run_in_session = False
+            ending = asyncio.create_task(self._end_of_first_run())
+            try:
+                return await asyncio.shield(ending)
+            except asyncio.CancelledError:
+                await self._signal_session(run.turn.turn)
+                return await uninterrupted(ending)
+        try:
+            return await self._run_graph(run)
+        except ActivityError as error:
+            return RunFailure.of(error)
+
+    async def _end_of_first_run(self) -> GraphRunOutput | RunFailure:
+        """Wait until the session's run has ended. A session that was terminated can't report that."""
+        checks = count()
+        while self._first_run is None:
+            pause = _SESSION_BACKOFF.after_retries(next(checks))
+            has_ended = await wait_until(lambda: self._first_run is not None, within=pause, summary="the first run")
+            if not has_ended and not await self._signal_session(0):
+                return RunFailure()
+        return self._first_run
+
     async def _run_graph(self, run: GraphRunInput) -> GraphRunOutput:
-        graph = run.turn.graph
         return await workflow.execute_activity(
             RUN_GRAPH,
             run.model_copy(update={"client": self._replace_client(), "waits_for_model": self._waits_for_model()}),
             result_type=GraphRunOutput,
-            task_queue=graph.run_queue or queue_of_runs(workflow.info().task_queue, graph.name),
-            start_to_close_timeout=_LONGEST_RUN,
+            task_queue=run.turn.graph.queue_of_runs(workflow.info().task_queue),
+            start_to_close_timeout=LONGEST_RUN,
             heartbeat_timeout=self._heartbeat_timeout,
             # This workflow has to know of each loss: it decides whether the turn can continue, and where.
             retry_policy=RetryPolicy(maximum_attempts=1),
@@ -504,7 +502,7 @@ class GraphTurn(ApplicationSaga):
 
     async def _result(self, open_until: datetime | None = None) -> TurnResult:
         """Build the current turn's result. ``open_until`` is given if the saga stays open for the next message."""
-        turn = self._turns.current
+        turn = self._turn
         report = self._saga.report()
         is_committed = report.state is SagaState.COMMITTED
         is_open = open_until is not None
@@ -515,7 +513,7 @@ class GraphTurn(ApplicationSaga):
         if not is_answer_true:
             messages.append(await notice_for(turn, report))
         if not messages:
-            messages.append(AIMessage(f"The transaction is {report.state}, but the graph gave no answer."))
+            messages.append(without_answer(report))
 
         if is_open:
             # The session gets neither the thread nor the spending of an open saga, which may still be rolled back.
@@ -541,20 +539,6 @@ class GraphTurn(ApplicationSaga):
         )
 
 
-def _is_final(error: ActivityError) -> bool:
-    """Whether a run was cancelled, or has failed in a way that another would too."""
-    cause = error.cause
-    return isinstance(cause, CancelledError) or (isinstance(cause, ApplicationError) and cause.non_retryable)
-
-
-def _why_not_run(error: ActivityError) -> str:
-    """Say why a graph could not be run. Customers see only the reason they can act on: an expired conversation."""
-    cause = error.cause
-    if isinstance(cause, ApplicationError) and cause.message == EXPIRED:
-        return EXPIRED
-    return for_developer("the graph could not be run", as_one_line(str(cause)))
-
-
 def _as_review(decision: ClosedApproval) -> JsonObject:
     """Convert a decision to the form that LangChain's ``HumanInTheLoopMiddleware`` expects."""
     if decision.answer is ApprovalStatus.GRANTED:
@@ -565,7 +549,7 @@ def _as_review(decision: ClosedApproval) -> JsonObject:
 async def start_saga(
     turn: TurnInput, saga_id: str, *, memo: Mapping[str, object] | None = None
 ) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
-    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+    """Start a batch line's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
     return await workflow.start_child_workflow(
         GraphTurn.run,
         turn,
@@ -577,103 +561,3 @@ async def start_saga(
         search_attributes=initial_state(saga_id, turn.options, turn.principal),
         memo=memo,
     )
-
-
-# The turns of one saga: it answers each message, and may wait for the next.
-
-
-class RelayedTurnInbox:
-    """Receives a saga's messages from ``RelayedTurn`` workflows, and signals the results back to them.
-
-    Attributes:
-        current: The turn that is being answered, or was answered last.
-    """
-
-    def __init__(self, saga: SagaExecutor, first: TurnInput) -> None:
-        self.current = first
-        # The newest turn that has arrived. It is not ``current`` until ``advance`` takes it up.
-        self._latest = first
-        self._saga = saga
-        self._awaits_message = False
-        workflow.set_signal_handler(NEXT_MESSAGE, self._receive)
-
-    def _receive(self, turn: TurnInput | None) -> None:
-        # With None, a relayed turn only tests whether this workflow still accepts signals.
-        if turn is not None and turn.turn > self._latest.turn:
-            self._latest = turn
-
-    def record_message(self) -> None:
-        """Record the current message in the audit log."""
-        if self.current.principal.user is not None:
-            self._saga.journal.record_message(self.current.text, by=self.current.principal.user)
-
-    async def advance(self, result: BaseModel, within: timedelta) -> None:
-        """Answer the current turn, and wait for the next. Raises ``SagaFailed`` if none comes."""
-        deadline = workflow.now() + within
-        self._awaits_message = True
-        await self._answer(result)
-        self._saga.check_open()
-
-        arrived = await wait_until(lambda: self._latest is not self.current, within=within, summary="the next message")
-        if not arrived:
-            raise SagaFailed(RollbackCause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
-        self.current = self._latest
-        self._awaits_message = False
-
-    async def close(self) -> None:
-        """Report the saga's end to the relayed turn that waits for it."""
-        if self._awaits_message:
-            # The saga has ended between two turns, so no turn's result will tell the conversation.
-            await _signal(self.current.session, SETTLED, self._saga.report())
-        await self._answer(None)
-
-    async def _answer(self, result: BaseModel | None) -> None:
-        # A message that has arrived just as the saga ended never became ``current``, but its turn waits for a signal.
-        relay = self._latest.relay
-        if relay is not None:
-            await _signal(relay.turn, ANSWERED, result)
-
-
-async def _signal(workflow_id: str | None, name: str, value: object) -> None:
-    if workflow_id is not None:
-        # The receiving workflow may have ended.
-        with suppress(FailureError):
-            await uninterrupted(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
-
-
-# The model usage of a saga, read from its history, which includes running and terminated sagas.
-
-
-class _ClientRequestFields(BaseModel):
-    """The relevant part of a graph's request to its saga."""
-
-    decisions: tuple[ClientDecision, ...] = ()
-
-
-async def usage_in(client: Client, saga_id: str) -> dict[str, ModelUsage]:
-    """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
-    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
-    if not history:
-        return {}
-
-    # Several requests may carry the same decision, which must count once.
-    decisions: dict[str, ModelDecision] = {}
-    for event in history.events:
-        for decision in await _model_decisions_in(client, event):
-            decisions[decision.id] = decision
-
-    usage: dict[str, ModelUsage] = {}
-    for decision in decisions.values():
-        usage[decision.model] = usage.get(decision.model, ModelUsage()).plus(decision.usage)
-    return usage
-
-
-async def _model_decisions_in(client: Client, event: HistoryEvent) -> list[ModelDecision]:
-    # An event is at most one of these two kinds. Protobuf returns empty values for the other.
-    update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
-    signal = event.workflow_execution_signaled_event_attributes
-    if update.name not in _WITH_DECISIONS and signal.signal_name not in _WITH_DECISIONS:
-        return []
-    payloads = [*update.args.payloads, *signal.input.payloads]
-    (sent,) = await client.data_converter.decode(payloads, [_ClientRequestFields])
-    return [decision for decision in sent.decisions if isinstance(decision, ModelDecision)]

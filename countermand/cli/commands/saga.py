@@ -10,7 +10,6 @@ from pydantic import ValidationError
 from rich.table import Table
 from temporalio.client import Client
 
-from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import GraphChoice, serve_local_undos
 from countermand.cli.options.sagas import (
@@ -66,6 +65,7 @@ from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import SagaDetail, list_sagas, read_saga
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stuck_workflows
 from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
+from countermand.saga.workflows.model_calls import usage_in
 from countermand.settings import Settings
 
 _WATCH_INTERVAL = 10

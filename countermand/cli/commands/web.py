@@ -13,6 +13,7 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.options.graphs import Configurable, GraphChoice, load_selected_graph
@@ -22,7 +23,7 @@ from countermand.cli.terminal.console import USAGE, CommandError, print_json, pr
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, load_approver, options_of
-from countermand.runtime.databases import log_location
+from countermand.runtime.databases import log_location, open_checkpoints
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
 from countermand.servers.access.sign_ins import BrowserSessionStore
@@ -85,10 +86,11 @@ async def web(
         cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
         feed = SessionFeed(redis)
+        conversations = ConversationStore(stack.enter_context(closing(open_checkpoints(settings))))
 
         # The page copies this for each conversation.
         template = ChatClient(
-            client=await connect(endpoints, settings=settings, tools=selected.tools),
+            client=await connect(endpoints, settings=settings, tools=selected.tools, conversations=conversations),
             task_queue=selected.task_queue,
             session="",
             model=chosen,

@@ -32,6 +32,7 @@ from typing_extensions import override
 from countermand import AnswerConflict, Countermand, IncompatibleRelease, SagaReport
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
+from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.approvals import is_approval, is_text_approval
 from countermand.runtime.client import options_of
@@ -714,11 +715,13 @@ class ChatUser:
         if self._wants_cancel.is_set():
             self._wants_cancel.clear()
             await chat.cancel(ticket, "the user has left")
-        if (report := await chat.report(ticket)) is None:
-            return
+        report = await chat.report(ticket)
         if self._worker.wants_loss.is_set():
             self._worker.wants_loss.clear()
-            await _lose_run(chat, report.id)
+            for workflow_id in [chat.session, report.id] if report else [chat.session]:
+                await _lose_run(chat, workflow_id)
+        if report is None:
+            return
         for approval in report.approvals[: 1 if self._case.user.answers == "one" else None]:
             self._world.trace.append(f"grant {approval.tool}({approval.args})")
             answer = json.dumps(approval.args.get("question", True))
@@ -727,12 +730,12 @@ class ChatUser:
                 await decide_approval(chat.client, approval.id, granted=True, by="ada", reason=answer)
 
 
-async def _lose_run(chat: ChatClient, saga_id: str) -> None:
-    saga = await chat.client.get_workflow_handle(saga_id).describe()
-    for pending in saga.raw_description.pending_activities:
-        if pending.activity_type.name == RUN_GRAPH:
+async def _lose_run(chat: ChatClient, workflow_id: str) -> None:
+    owner = await chat.client.get_workflow_handle(workflow_id).describe()
+    for pending in owner.raw_description.pending_activities:
+        if pending.activity_type.name in {ANSWER_MESSAGE, RUN_GRAPH}:
             run = chat.client.get_async_activity_handle(
-                workflow_id=saga_id, run_id=saga.run_id, activity_id=pending.activity_id
+                workflow_id=workflow_id, run_id=owner.run_id, activity_id=pending.activity_id
             )
             with suppress(RPCError):  # It has just ended.
                 await run.fail(ApplicationError("its worker was lost"))

@@ -5,7 +5,7 @@ import re
 import shlex
 import sys
 import uuid
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -17,6 +17,7 @@ from countermand.agents.chat.client import (
     read_session,
 )
 from countermand.agents.chat.session_state import MAX_TEXT
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
@@ -30,6 +31,7 @@ from countermand.cli.terminal.console import (
 from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import ID_PATTERN
 from countermand.tools.demo import Simulator
@@ -132,7 +134,8 @@ async def _connect(
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints, settings=settings, tools=selected.tools)
+    conversations = ConversationStore(stack.enter_context(closing(open_checkpoints(settings))))
+    client = await connect(endpoints, settings=settings, tools=selected.tools, conversations=conversations)
 
     began = await read_session(client, session)
     if began is not None:

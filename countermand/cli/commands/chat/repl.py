@@ -20,7 +20,7 @@ from pydantic import ValidationError
 from rich.console import Console
 from temporalio.service import RPCError
 
-from countermand.agents.chat.attachments import AttachmentRef
+from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.client import (
     ChatClient,
     SessionBusy,
@@ -64,7 +64,7 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
 from countermand.saga.model.access import TenantScope
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import (
     ApprovalRequest,
@@ -73,7 +73,7 @@ from countermand.saga.model.reports import (
     SagaState,
     undid_nothing,
 )
-from countermand.saga.model.types import ANONYMOUS
+from countermand.saga.model.types import ANONYMOUS, JsonObject
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.recovery.residuals_client import latest_report
@@ -128,7 +128,7 @@ class ChatTerminal:
         self._can_ask = sys.stdin.isatty() and not as_json
 
         # For the next message.
-        self._attachments: tuple[AttachmentRef, ...] = ()
+        self._attachments: tuple[JsonObject, ...] = ()
         # About the current turn.
         self._accepted_turn: AcceptedTurn | None = None
         self._was_interrupted = False
@@ -140,7 +140,7 @@ class ChatTerminal:
 
     def attach(self, file: Path) -> None:
         """Store a file, to be sent with the next message."""
-        attachment = run_in(self._runner, self._chat.attach(file.name, file.read_bytes()))
+        attachment = file_block(file.name, file.read_bytes())
         self._attachments = (*self._attachments, attachment)
 
     def finish_from(self, turn: int) -> None:
@@ -293,7 +293,7 @@ class ChatTerminal:
             result = self._run_turn(message)
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
-        except (SessionBusy, SessionClosed, ToolNotServed, TurnTerminated) as error:
+        except (AuditError, SessionBusy, SessionClosed, ToolNotServed, TurnTerminated) as error:
             return self._fail(str(error))
         except RPCError as error:
             return self._fail(f"Temporal: {error.message}")

@@ -35,6 +35,7 @@ from typing_extensions import override
 
 from countermand import Countermand, Policy, Principal, compensable, read_only
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.transaction.run_recorder import read_runs
@@ -68,10 +69,15 @@ def valkey(tmp_path: Path) -> Generator[RedisServer]:
         yield server
 
 
-async def running(client: Client, saga_id: str) -> list[str]:
-    """The ids of a saga's runs that hold a worker."""
-    pending = (await client.get_workflow_handle(saga_id).describe()).raw_description.pending_activities
-    return [activity.activity_id for activity in pending if activity.activity_type.name == RUN_GRAPH]
+async def running(client: Client, saga_id: str) -> list[tuple[str, str]]:
+    """The workflow and activity ids of a turn's runs that hold a worker. The first is its session's."""
+    workflows = [await describe_workflow(client, each) for each in (saga_id.partition("/")[0], saga_id)]
+    return [
+        (workflow.id, activity.activity_id)
+        for workflow in filter(None, workflows)
+        for activity in workflow.raw_description.pending_activities
+        if activity.activity_type.name in {ANSWER_MESSAGE, RUN_GRAPH}
+    ]
 
 
 async def asked(sagas: Countermand, saga_id: str) -> list[str]:
@@ -81,8 +87,8 @@ async def asked(sagas: Countermand, saga_id: str) -> list[str]:
 
 async def give_up(client: Client, saga_id: str) -> None:
     """End a run as Temporal does with one whose heartbeats are missing. Its worker learns of that later."""
-    (run,) = await running(client, saga_id)
-    await client.get_async_activity_handle(workflow_id=saga_id, run_id=None, activity_id=run).fail(TimeoutError())
+    ((owner, run),) = await running(client, saga_id)
+    await client.get_async_activity_handle(workflow_id=owner, run_id=None, activity_id=run).fail(TimeoutError())
 
 
 @pytest.mark.real_temporal

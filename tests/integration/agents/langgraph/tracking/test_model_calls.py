@@ -18,12 +18,12 @@ from pydantic import Field
 from typing_extensions import override
 
 from countermand import Countermand, SagaReport, SagaRolledBack
-from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import AuditEntry
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import verify
+from countermand.saga.workflows.model_calls import usage_in
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Obedient, Scripted, chain
 

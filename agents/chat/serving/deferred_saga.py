@@ -1,0 +1,94 @@
+"""Starts the saga of a chat turn only when the turn needs one."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from opentelemetry import trace
+from temporalio.client import Client
+from temporalio.common import Priority, WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from typing_extensions import override
+
+from countermand.agents.chat.session_state import TurnRequest
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.saga.client.engine import ClientEngine
+from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.client.workflow_handle import SagaWorkflowHandle
+from countermand.saga.history.temporal_queries import initial_state
+from countermand.saga.model.reports import ReplacedCall, RollbackCause, SagaReport, SagaState
+from countermand.saga.model.types import JsonObject
+from countermand.saga.pipeline.spans import traceparent_of
+from countermand.saga.workflows.messages import ApplicationSagaInput, ClientDecision, ModelDecision, TransactionResult
+
+T = TypeVar("T")
+
+
+class DeferredSaga:
+    """The saga that a chat turn may start.
+
+    Attributes:
+        is_needed: Whether its start was requested. The saga may exist then, even if that request has failed.
+        model_calls: Those of a run that has committed without needing the saga.
+    """
+
+    def __init__(self, request: TurnRequest, turn: TurnInput) -> None:
+        self.id = request.saga_id
+        self.is_needed = False
+        self.model_calls: list[ModelDecision] = []
+        self._request = request
+        self._turn = turn.model_copy(update={"traceparent": traceparent_of(trace.get_current_span())})
+        self._exists = False
+
+    async def start(self, client: Client) -> None:
+        """Start the saga's workflow, unless that is done."""
+        if self._exists:
+            return
+        self.is_needed = True
+        turn = self._turn
+        with suppress(WorkflowAlreadyStartedError):
+            await client.start_workflow(
+                GraphTurn.run,
+                turn,
+                id=self.id,
+                task_queue=self._request.task_queue,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+                search_attributes=initial_state(self.id, turn.options, turn.principal),
+                priority=Priority(fairness_key=turn.principal.tenant),
+            )
+        self._exists = True
+
+
+class DeferredSagaClient(SagaClient):
+    """The client of a turn's first run. Any request starts the saga, except a commit that has nothing to commit."""
+
+    def __init__(self, engine: ClientEngine, saga: DeferredSaga, start: ApplicationSagaInput) -> None:
+        super().__init__(engine, saga.id, start)
+        self._saga = saga
+
+    @override
+    async def end(
+        self,
+        cause: RollbackCause | None,
+        answer: JsonObject | None = None,
+        decisions: tuple[ClientDecision, ...] = (),
+        replacements: tuple[ReplacedCall, ...] = (),
+    ) -> TransactionResult | None:
+        model_calls = [decision for decision in decisions if isinstance(decision, ModelDecision)]
+        has_refusals = len(model_calls) < len(decisions)
+        if self._saga.is_needed or cause or has_refusals:
+            return await super().end(cause, answer, decisions, replacements)
+        self._saga.model_calls = model_calls
+        report = SagaReport(id=self.id, state=SagaState.COMMITTED)
+        self.ended = TransactionResult(report=report, session=self.start.earlier)
+        return self.ended
+
+    @override
+    async def _request(self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
+        async def start_and_send(workflow: SagaWorkflowHandle) -> T:
+            if self.ended is None:
+                await self._saga.start(await self._engine.client())
+            return await send(workflow)
+
+        return await super()._request(start_and_send)
