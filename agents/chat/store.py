@@ -53,7 +53,7 @@ _TURN_NAMESPACE = "countermand_turn_"
 _SESSION_NAMESPACE = "countermand_idle_session"
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class ConversationStore(Interceptor):
     """Reads and writes conversations. It intercepts nothing: as an interceptor, ``conversations_of`` can find it.
 

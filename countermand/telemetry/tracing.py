@@ -203,7 +203,8 @@ class _SagaSpanInbound(WorkflowInboundInterceptor):
             attributes["gen_ai.operation.name"] = "invoke_agent"
 
         # A run's requests are sent from another thread, which does not have its trace context.
-        parent = context_of(start.traceparent) if isinstance(start, TurnInput | ApplicationSagaInput) else None
+        traceparent = start.traceparent if isinstance(start, TurnInput | ApplicationSagaInput) else ""
+        parent = context_of(traceparent) if traceparent else None
         with tracer.start_as_current_span(name, parent, attributes=attributes) as span:
             self._saga = context.get_current() if isinstance(start, TurnInput | ApplicationSagaInput) else None
             result = await super().execute_workflow(input)
