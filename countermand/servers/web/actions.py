@@ -21,7 +21,6 @@ from countermand.servers.access.users import GRANTS, NotFound, Permission, Reque
 from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import BatchRefInput, Name, OwnedResourceInput, SagaRefInput, WorkflowId, key_of
 from countermand.servers.web.live_topics import TopicState
-from countermand.servers.web.saga_detail import cancel_saga
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 from countermand.tools.builtin.toolset import revoke_transaction
@@ -149,7 +148,7 @@ def check_may_revoke(call: RequestContext, graph: ServedGraph) -> None:
 
 async def stop(call: RequestContext, given: SagaRefInput) -> JsonValue:
     """Cancel a saga, which undoes its steps."""
-    await cancel_saga(call.site.client, given.saga, f"stopped by {call.user.name}")
+    await call.site.client.get_workflow_handle(given.saga).cancel(reason=f"stopped by {call.user.name}")
     return {}
 
 

@@ -2,9 +2,6 @@
 
 While a saga runs, its own history has nearly all that a page shows, and Temporal reports each new event. Afterwards,
 other workflows may change it: a recovery, a revocation or its residuals. These are polled (``read_view``).
-
-With ``keep_open``, one saga spans several turns. The history of each ``RelayedTurn`` then has only the message and the
-answer, and its steps are in the history of that saga.
 """
 
 import asyncio
@@ -17,13 +14,11 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.chat.turn_io import RelayedTurnIds, TurnResult
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.agents.chat.workflows.relayed_turn import RelayedTurn
-from countermand.agents.messages import WithdrawnTurns
 from countermand.saga.history.runs import read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
-from countermand.saga.history.temporal_queries import follow_history, if_found, read_start_input
+from countermand.saga.history.temporal_queries import follow_history, if_found
 from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
@@ -41,12 +36,9 @@ from countermand.servers.web.views import (
     total,
 )
 
-_TURNS = {GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _POLL_INTERVAL = 1.0
-_RELAYED_INTERVAL = 0.3
-"""Seconds between two readings of a relayed turn's saga, whose steps a page can't follow by their events."""
 
 
 class TurnStartFields(BaseModel):
@@ -54,8 +46,6 @@ class TurnStartFields(BaseModel):
 
     text: str = ""
     principal: Principal = Principal()
-    relay: RelayedTurnIds | None = None
-    withdrawn: WithdrawnTurns | None = None
 
 
 async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
@@ -65,23 +55,17 @@ async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
         RPCError: The saga does not exist, or Temporal does not respond.
     """
     async for events in follow_history(client, saga_id):
-        if _is_relayed(events):
-            # The turn's steps are in another history.
-            break
         yield await _own_view(client, saga_id, events)
         if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
             return
 
-    # The turn is relayed, or the workflow was terminated or has failed, so that another one finishes the saga.
+    # The workflow was terminated or has failed, so that another one finishes the saga.
     while True:
         view = await read_view(client, saga_id)
         yield view
         if not view.running:
             return
-        # A relayed turn is polled often, so that its steps appear promptly. A provider may take hours to respond.
-        is_relayed = bool(view.transaction)
-        waits_for_provider = any(step.pending for step in view.steps)
-        await asyncio.sleep(_RELAYED_INTERVAL if is_relayed and not waits_for_provider else _POLL_INTERVAL)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def read_view(client: Client, saga_id: str) -> SagaView:
@@ -92,8 +76,6 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         RPCError: Temporal does not respond.
     """
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
-    if history and _is_relayed(history.events):
-        return await _relayed_view(client, saga_id, history.events)
     if history:
         own = await _own_view(client, saga_id, history.events)
     else:
@@ -114,56 +96,6 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
             "cancelled": detail.cancelled,
             "residuals": detail.residuals,
             "steps": steps,
-        }
-    )
-
-
-async def cancel_saga(client: Client, saga_id: str, reason: str) -> None:
-    """Cancel a saga, or the one that a turn has left open for the next message.
-
-    A relayed turn that is running cancels its saga itself. But the turn may have ended while its saga is still open.
-    """
-    handle = client.get_workflow_handle(saga_id)
-    await handle.cancel(reason=reason)
-    described = await handle.describe()
-    if described.workflow_type != RelayedTurn.__name__:
-        return
-    start = await read_start_input(client, saga_id, TurnStartFields)
-    if start.relay is not None:
-        # The saga is not found if it has not started yet. The turn then cancels it.
-        await if_found(client.get_workflow_handle(start.relay.saga).cancel(reason=reason))
-
-
-def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
-    return events[0].workflow_execution_started_event_attributes.workflow_type.name == RelayedTurn.__name__
-
-
-async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEvent]) -> SagaView:
-    """Build a relayed turn's view: the turn's message and answer, with the current state of its saga."""
-    start_input = events[0].workflow_execution_started_event_attributes.input
-    start = await decode(client.data_converter, start_input, TurnStartFields)
-    saga_id = start.relay.saga if start.relay else ""  # A relayed turn always has a relay.
-    turn = await _own_view(client, turn_id, events)
-    # No janitor finishes a relayed turn, which would otherwise be shown as running forever.
-    turn_is_lost = events[-1].event_type in {
-        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED,
-        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TERMINATED,
-    }
-    try:
-        saga = await read_view(client, saga_id)
-    except SagaNotFound:
-        # The turn has not started its saga yet.
-        saga = turn
-    return turn.model_copy(
-        update={
-            "state": saga.state,
-            "cause": saga.cause,
-            "cancelled": saga.cancelled,
-            "steps": saga.steps,
-            "residuals": saga.residuals,
-            "summary": saga.summary,
-            "transaction": saga_id,
-            "running": turn.running and not turn_is_lost,
         }
     )
 
@@ -199,7 +131,7 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
     last = events[-1]
     # A workflow that was terminated counts as running too, since its saga still has to be undone.
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
-    is_turn = started.workflow_type.name in _TURNS
+    is_turn = started.workflow_type.name == GraphTurn.__name__
 
     result = None
     if is_turn and not running:
@@ -227,7 +159,6 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
         ended=None if running else last.event_time.ToDatetime(UTC),
         summary=contents_of(saga_id, state, writes, tools).summary,
         said=turn_start.text,
-        withdrawn=turn_start.withdrawn,
         by=principal.user,
         text=result.text if result else "",
         answer=tuple(as_elements(result.text)) if result else (),
@@ -242,9 +173,6 @@ def _needs_query(events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], 
     Pages must not slow down the workers, so a saga that is just making calls is not asked. The history lacks only its
     outcome, an approval for which it waits, and the cause of a rollback.
     """
-    if _is_relayed(events):
-        # A relayed turn is not a saga, and has no report.
-        return False
     is_rolling_back = any(step.undo_no for step in steps)
     return not running or _has_running_timer(events) or is_rolling_back
 
