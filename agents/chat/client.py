@@ -53,6 +53,7 @@ from countermand.agents.chat.workflows.chat_session import (
     reopen_session,
     start_session,
 )
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
@@ -342,13 +343,20 @@ class ChatClient:
             await wait_for_turn(self.client, self.session, ticket.turn)
         stored = await self._read_turn(ticket.turn)
         if stored is None:
-            raise TurnTerminated(
-                f"session {self.session!r} has ended or expired without an answer to turn {ticket.turn}: "
-                f"'countermand saga show {ticket.saga_id}' has its calls, if it has made any"
-            )
+            return await self._result_of_saga(ticket)
         if stored.result is None:
             raise TurnTerminated(stored.failure)
         return stored.result
+
+    async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
+        """Wait for a turn whose session has stored no answer. Its saga outlives a session that is terminated."""
+        with suppress(WorkflowFailureError):
+            if result := await if_found(self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id).result()):
+                return result
+        raise TurnTerminated(
+            f"session {self.session!r} has ended or expired without an answer to turn {ticket.turn}: "
+            "see 'countermand saga list' for any calls that it has made"
+        )
 
     async def _read_turn(self, turn: int) -> StoredTurn | None:
         """Read a turn that has ended. An error would suggest that it has failed, so this waits out an outage."""

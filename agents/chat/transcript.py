@@ -33,10 +33,11 @@ from countermand.agents.messages import (
     is_notice,
 )
 from countermand.cache.values import ContextRef, SessionContext
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
 
-_MESSAGE_MISSING = "the message is no longer stored: send it again"
+_MESSAGE_MISSING = for_developer("the message was not found", "it has expired, or its client uses another database")
 
 _FILES = "countermand_files"
 """The key, in the ``additional_kwargs`` of a user's message, of the id under which it is stored with its files."""

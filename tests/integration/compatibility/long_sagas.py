@@ -139,7 +139,7 @@ async def graph_messages(sagas: Countermand, session: str) -> list[str]:
     assert [(await chat.asay(text)).ending for text in texts] == ["open", "committed"]
     await (handle := (await sagas.client()).get_workflow_handle(session)).signal("countermand.close")
     await handle.result()
-    return [f"{session}/s1", f"{session}/t1", f"{session}/t2", f"{session}/m1", f"{session}/m2", session]
+    return [f"{session}/t1", session]
 
 
 async def batch(sagas: Countermand, _name: str) -> list[str]:

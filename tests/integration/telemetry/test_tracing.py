@@ -75,7 +75,8 @@ async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: DemoEnv, e
     agent = f"invoke_agent {talk.chat.graph.name}"
     assert parents["POST /orders"] == ""
     assert parents[agent] == "POST /orders"
-    assert parents["chat stub"] == parents["execute_tool reserve_stock"] == parents["undo reserve_stock"] == agent
+    assert parents["chat stub"] == parents["saga GraphTurn"] == agent
+    assert parents["execute_tool reserve_stock"] == parents["undo reserve_stock"] == "saga GraphTurn"
     assert len({span.context.trace_id for span in spans if span.context}) == 1
     asked = next(span.attributes or {} for span in spans if span.name == "chat stub")
     assert (asked["gen_ai.agent.name"], asked["gen_ai.response.finish_reasons"]) == (

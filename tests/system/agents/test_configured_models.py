@@ -12,6 +12,7 @@ from langchain_core.callbacks import UsageMetadataCallbackHandler
 from langchain_core.language_models import BaseChatModel
 from temporalio.client import Client
 
+from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.model.model_usage import ModelCost
 from tests.support.models.own_model import chat_with
@@ -79,7 +80,7 @@ async def test_files_reach_the_model_but_not_the_conversations_histories(
 ) -> None:
     files = {"scan.png": bytes(range(256)) * 9_000, "bill.pdf": b"%PDF-1.7", "note.txt": b"card 4242 4242 4242 4242"}
     async with chat_with(temporal_local, model_of(provider, server)) as talk:
-        attachments = tuple([await talk.chat.attach(name, content) for name, content in files.items()])
+        attachments = tuple([file_block(name, content) for name, content in files.items()])
         turn = await talk.chat.result(
             await talk.chat.say(SendMessageRequest(turn_id="1", text="Look", attachments=attachments))
         )

@@ -34,6 +34,7 @@ from temporalio.client import Client
 from typing_extensions import override
 
 from countermand import Countermand, Policy, Principal, compensable, read_only
+from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
@@ -133,21 +134,20 @@ async def test_a_conversation_is_erased_after_temporal_has_deleted_it(
     client = await sagas.client()
     served = sagas.serve(desk.agent(), name="talker")
     user = uuid.uuid4().hex
-    expired, reused = f"{user}-expired", f"{user}-reused"
+    expired, others = f"{user}-expired", f"{user}-others"
 
     async def is_deleted(session: str) -> bool:
         listed = await client.count_workflows(f"WorkflowId = '{session}'")
         return not listed.count and await describe_workflow(client, session) is None
 
-    for session in (expired, reused):
-        await sagas.chat(served, session=session, principal=Principal(user=user)).asay("hello")
-        await settled_context(client, session)
-        execution = WorkflowExecution(workflow_id=session)
-        deletion = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
-        await client.workflow_service.delete_workflow_execution(deletion)
-        await until(partial(is_deleted, session))
-    await sagas.chat(served, session=reused, principal=Principal(user="bob")).asay("hello")
-    await settled_context(client, reused)
+    await sagas.chat(served, session=expired, principal=Principal(user=user)).asay("hello")
+    execution = WorkflowExecution(workflow_id=expired)
+    deletion = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
+    await client.workflow_service.delete_workflow_execution(deletion)
+    await until(partial(is_deleted, expired))
+    with pytest.raises(SessionClosed, match="is taken"):
+        await sagas.chat(served, session=expired, principal=Principal(user="bob")).asay("hello")
+    await sagas.chat(served, session=others, principal=Principal(user="bob")).asay("hello")
     # An erasure must not depend on reading what it deletes.
     with closing(sqlite3.connect(sagas.settings.state_folder / "checkpoints.db")) as database, database:
         database.execute("UPDATE thread_checkpoints SET body = x'00' WHERE thread = ?", [expired])
@@ -159,7 +159,7 @@ async def test_a_conversation_is_erased_after_temporal_has_deleted_it(
         ):
             await forget(client, redis, salts, store, user=user)
 
-            assert [session for session in (expired, reused) if [*store.list(_thread(session))]] == [reused]
+            assert [session for session in (expired, others) if [*store.list(_thread(session))]] == [others]
 
 
 def _thread(session: str) -> Any:
@@ -608,7 +608,7 @@ def ramble(state: MessagesState) -> dict[str, object]:
     return {"messages": [AIMessage(f"{len(state['messages'])} {secrets.token_hex(5_000)}")]}
 
 
-async def test_a_conversation_stores_each_message_once_in_its_thread_and_once_in_its_transcript(
+async def test_a_conversation_stores_each_message_once_in_its_thread_its_transcript_and_its_turn(
     sagas: Countermand,
 ) -> None:
     chat = sagas.chat(sagas.serve(chain(chain(ramble)), name="rambler"))
@@ -619,7 +619,7 @@ async def test_a_conversation_stores_each_message_once_in_its_thread_and_once_in
 
     assert [int(answer.split()[0]) for answer in answers] == [*range(1, 2 * turns, 2)]
     # An answer compresses to a little over 5,000 bytes.
-    assert stored_bytes(sagas, chat.session) < turns * (2 * 6_000 + 2_000)
+    assert stored_bytes(sagas, chat.session) < turns * (3 * 6_000 + 2_000)
 
 
 @pytest.mark.parametrize("channel", ["delta", "transcript"])

@@ -1,12 +1,9 @@
 import asyncio
-from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 from langchain_core.messages import AIMessage
 from temporalio.client import Client, WorkflowHandle
-from temporalio.service import RPCError
-from temporalio.worker import Worker
 
 from countermand import SagaState
 from countermand.agents.chat.client import ChatClient, SessionClosed
@@ -140,21 +137,13 @@ async def test_a_cancelled_turn_is_undone_or_left_to_an_operator_with_the_reason
         assert await saga_env.world.active_effects() == []
 
 
-async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reason(saga_env: DemoEnv) -> None:
-    chat = replace(saga_env.chat().chat, task_queue=saga_env.new_id())
-    # This worker runs no activities, so the model call lasts until it is cancelled.
-    async with Worker(saga_env.client, task_queue=chat.task_queue, no_remote_activities=True):
-        turn = await chat.say(SendMessageRequest(turn_id="one", text=ORDER))
-        handle = saga_env.client.get_workflow_handle(turn.saga_id)
+async def test_a_turn_that_is_cancelled_while_its_graph_has_no_worker_reports_the_reason(saga_env: DemoEnv) -> None:
+    chat = saga_env.chat().chat
+    chat = replace(chat, graph=chat.graph.model_copy(update={"run_queue": saga_env.new_id()}))
+    turn = await chat.say(SendMessageRequest(turn_id="one", text=ORDER))
 
-        async def thinking() -> bool:
-            with suppress(RPCError):
-                return bool((await handle.describe()).raw_description.pending_activities)
-            return False
-
-        await until(thinking)
-        await chat.cancel(turn, "the customer left")
-        result = await chat.result(turn)
+    await chat.cancel(turn, "the customer left")
+    result = await chat.result(turn)
 
     assert result.saga.cancelled
     assert result.saga.cause is not None

@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from countermand import Policy, SagaState
 from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
@@ -244,6 +245,20 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
 
     assert "capture_payment" in [entry.tool for entry in entries if entry.kind == "step"]
     await check_workflows(audited.client, [result.saga.id])
+
+
+async def test_a_turn_without_a_saga_is_audited(audited: DemoEnv, folder: Path) -> None:
+    chat = audited.chat().chat
+    result = await chat.result(await chat.say(SendMessageRequest(text="hello", by="ada")))
+
+    entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
+
+    assert [(entry.kind, entry.actor) for entry in entries] == [
+        ("message", "customer:ada"),
+        ("decision", "agent:order"),
+        ("close", "executor"),
+    ]
+    assert result.usage["stub"].requests == 1
 
 
 class _TerminatesBeforeAppend(ActivityInboundInterceptor):

@@ -1,6 +1,7 @@
 """Workers share conversations through Redis, and lose nothing without it."""
 
 from collections.abc import Generator
+from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from countermand.cache.values import FeedEvent
 from order_desk.testing import WorldUnderTest
 from tests.support.contexts import settled_context
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.sagas.env import Talk
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import worker
@@ -67,7 +69,8 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
         await talk.say(ORDER)
     async with worker(temporal_local, world, valkey.url, queue) as second:
         second.env.serve(PARTIAL_ORDERS)
-        placed = await talk.say("yes")
+        # Its checkpointer is empty, so the conversation can come only from Redis.
+        placed = await Talk(replace(talk.chat, client=second.env.client)).say("yes")
         counters = second.cache.counters()
 
     assert placed.saga.state is SagaState.COMMITTED
@@ -142,6 +145,6 @@ async def test_a_shortened_conversation_is_still_found_in_the_cache(
         counters = shared.cache.counters()
 
     assert len(context.messages) < 1 + 2 * turns
-    # Each turn but the first reads its context when it begins, and when it ends.
-    assert counters.hits_near >= 2 * (turns - 1)
+    # Each turn but the first reads its context.
+    assert counters.hits_near >= turns - 1
     assert counters.misses_absent == counters.misses_digest == counters.misses_version == 0

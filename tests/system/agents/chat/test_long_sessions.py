@@ -22,7 +22,11 @@ async def started(env: DemoEnv, *, turns_per_run: int) -> Talk:
     """A conversation whose workflow continues as new after ``turns_per_run`` turns."""
     talk = env.chat()
     start = SessionInput(
-        graph=talk.chat.graph, model=talk.chat.model, options=talk.chat.options, turns_per_run=turns_per_run
+        task_queue=env.task_queue,
+        graph=talk.chat.graph,
+        model=talk.chat.model,
+        options=talk.chat.options,
+        turns_per_run=turns_per_run,
     )
     await env.client.start_workflow(ChatSession.run, start, id=talk.chat.session, task_queue=env.task_queue)
     return talk
@@ -115,23 +119,18 @@ async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_late
     assert (await talk.say("hello", idempotency_key="one-too-many")).turn == MAX_QUEUED + 2
 
 
-async def test_histories_grow_with_the_conversation_and_stay_under_eight_times_its_bytes(saga_env: DemoEnv) -> None:
+async def test_the_history_grows_with_the_conversation_and_stays_under_eight_times_its_bytes(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
-    said, turns_bytes = 0, 0
+    said = 0
     sizes: dict[int, int] = {}
     for turn in range(1, 13):
         text = f"hello, number {turn} {WORDS}"
-        result = await talk.say(text)
-        said += len(text) + len(result.text)
-        saga = await saga_env.client.get_workflow_handle(result.saga.id).fetch_history()
-        turns_bytes += sum(event.ByteSize() for event in saga.events)
-        if turn in {3, 6, 12}:
-            session = await session_of(talk).fetch_history()
-            sizes[turn] = turns_bytes + sum(event.ByteSize() for event in session.events)
+        said += len(text) + len((await talk.say(text)).text)
+        session = await session_of(talk).fetch_history()
+        sizes[turn] = sum(event.ByteSize() for event in session.events)
 
     assert sizes[12] < 8 * said
-    assert sizes[6] / sizes[3] == pytest.approx(2, rel=0.1)
-    assert sizes[12] / sizes[6] == pytest.approx(2, rel=0.1)
+    assert sizes[12] - sizes[7] == pytest.approx(sizes[7] - sizes[2], rel=0.1)
 
 
 async def test_the_history_of_a_conversation_does_not_grow_with_the_size_of_its_messages(saga_env: DemoEnv) -> None:

@@ -533,7 +533,7 @@ async def test_a_served_message_for_an_open_saga_is_held_by_a_release_that_lacks
     saying = asyncio.create_task(chat.asay("again"))
 
     async def is_held() -> bool:
-        stuck = await why_stuck(await shop.sagas.client(), f"{chat.session}/s1", timedelta(minutes=1))
+        stuck = await why_stuck(await shop.sagas.client(), f"{chat.session}/t1", timedelta(minutes=1))
         return saying.done() or (stuck is not None and shop.old in stuck.line)
 
     await until(is_held)

@@ -1,0 +1,208 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
+"""A turn starts its saga only when it needs one, and an idle conversation has no running workflow."""
+
+import asyncio
+import threading
+import uuid
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langgraph.graph import MessagesState
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
+
+from countermand import Countermand
+from countermand.agents.chat.client import ChatClient, SessionClosed
+from countermand.agents.chat.session_state import IDLE_AFTER, SendMessageRequest, SessionInput
+from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE, start_session
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.model.errors import AccessDenied
+from countermand.testing import until
+from tests.support.contexts import settled_context
+from tests.support.own_graphs import Desk, Obedient, chain
+from tests.support.sagas.env import Talk
+
+pytestmark = pytest.mark.real_temporal
+
+SOON = timedelta(milliseconds=100)
+
+
+@pytest.fixture
+async def shop(sagas: Countermand, desk: Desk) -> AsyncGenerator[Countermand]:
+    async with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        yield own
+
+
+async def talk_to(sagas: Countermand, graph: Any, idle_after: timedelta = IDLE_AFTER) -> Talk:
+    name = uuid.uuid4().hex
+    chat = ChatClient(
+        client=await sagas.client(), task_queue=sagas.task_queue, session=name, graph=sagas.serve(graph, name=name)
+    )
+    await start_session(
+        chat.client, name, SessionInput(task_queue=chat.task_queue, graph=chat.graph, idle_after=idle_after)
+    )
+    return Talk(chat)
+
+
+def clerk(desk: Desk) -> Any:
+    return create_agent(Obedient(script=[]), [desk.book])
+
+
+async def until_idle(talk: Talk) -> None:
+    await talk.chat.client.get_workflow_handle(talk.chat.session).result()
+
+
+class SlowNode:
+    """A node whose first execution waits to be released, and then books something or only answers."""
+
+    def __init__(self, desk: Desk, *, books: bool) -> None:
+        self.started = threading.Event()
+        self.released = threading.Event()
+        self.ended = threading.Event()
+        self._desk = desk
+        self._books = books
+
+    def run(self, _state: MessagesState) -> dict[str, object]:
+        if self.started.is_set():
+            return {"messages": [AIMessage("second")]}
+        self.started.set()
+        self.released.wait()
+        try:
+            if self._books:
+                self._desk.book("yacht")
+        finally:
+            self.ended.set()
+        return {"messages": [AIMessage("first")]}
+
+
+async def test_a_turn_without_a_write_is_one_activity_and_leaves_no_text_in_temporal(
+    sagas: Countermand, desk: Desk
+) -> None:
+    talk = await talk_to(sagas, desk.agent())
+    client = talk.chat.client
+
+    result = await talk.say("Good morning")
+
+    assert (result.ending, result.text) == ("no_effect", "Done.")
+    assert await describe_workflow(client, result.saga.id) is None
+    activities: list[str] = []
+    values: list[object] = []
+    async for event in client.get_workflow_handle(talk.chat.session).fetch_history_events():
+        scheduled = event.activity_task_scheduled_event_attributes
+        activities += filter(None, [scheduled.activity_type.name])
+        update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input.args
+        returned = event.activity_task_completed_event_attributes.result
+        values += await client.data_converter.decode([*update.payloads, *scheduled.input.payloads, *returned.payloads])
+    assert activities == [ANSWER_MESSAGE]
+    assert [text in str(values) for text in ("no_effect", "morning", "Done.")] == [True, False, False]
+
+
+@pytest.mark.parametrize("books", [True, False])
+async def test_a_run_that_is_lost_before_its_saga_neither_writes_nor_answers(
+    sagas: Countermand, desk: Desk, books: bool
+) -> None:
+    node = SlowNode(desk, books=books)
+    talk = await talk_to(sagas, chain(node.run))
+    client, session = talk.chat.client, talk.chat.session
+    ticket = await talk.begin("Go")
+    await asyncio.to_thread(node.started.wait)
+
+    (run,) = (await client.get_workflow_handle(session).describe()).raw_description.pending_activities
+    await client.get_async_activity_handle(workflow_id=session, run_id=None, activity_id=run.activity_id).fail(
+        TimeoutError()
+    )
+    answer = await talk.chat.result(ticket)
+    node.released.set()
+    await asyncio.to_thread(node.ended.wait)
+    await talk.say("Thanks")
+
+    assert (answer.text, desk.made) == ("second", [])
+    assert await talk.chat.result(ticket) == answer
+
+
+@pytest.mark.parametrize("books", [True, False])
+async def test_a_turn_that_is_stopped_before_its_saga_makes_no_call(
+    sagas: Countermand, desk: Desk, books: bool
+) -> None:
+    node = SlowNode(desk, books=books)
+    talk = await talk_to(sagas, chain(node.run))
+    ticket = await talk.begin("Go")
+    await asyncio.to_thread(node.started.wait)
+
+    await talk.chat.cancel(ticket, "a mistake")
+    node.released.set()
+    result = await talk.chat.result(ticket)
+
+    assert desk.made == []
+    assert not result.ending.executed
+
+
+async def test_a_queued_turn_that_is_stopped_never_runs(sagas: Countermand, desk: Desk) -> None:
+    node = SlowNode(desk, books=False)
+    talk = await talk_to(sagas, chain(node.run, clerk(desk)))
+    await talk.begin("book:flight")
+    queued = await talk.begin("book:hotel book:yacht")
+
+    await talk.chat.cancel(queued, "a mistake")
+    node.released.set()
+
+    assert (await talk.chat.result(queued)).saga.cancelled
+    assert "yacht" not in desk.made
+
+
+async def test_an_idle_conversation_continues_after_temporal_has_deleted_it(sagas: Countermand, desk: Desk) -> None:
+    talk = await talk_to(sagas, clerk(desk), SOON)
+    client, session = talk.chat.client, talk.chat.session
+    first = await talk.say("book:flight", idempotency_key="one")
+    await until_idle(talk)
+    execution = WorkflowExecution(workflow_id=session)
+    await client.workflow_service.delete_workflow_execution(
+        DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
+    )
+
+    async def is_deleted() -> bool:
+        return await describe_workflow(client, session) is None
+
+    await until(is_deleted)
+    with pytest.raises(AccessDenied):
+        await talk.chat.say(SendMessageRequest(text="book:yacht", by="eve"))
+    assert await talk.say("book:flight", idempotency_key="one") == first
+    await until_idle(talk)
+    later = await asyncio.gather(talk.say("book:hotel"), talk.say("book:boat"))
+
+    assert sorted(result.turn for result in later) == [2, 3]
+    assert desk.booked == ["boat", "flight", "hotel"]
+
+
+async def test_an_idle_conversation_learns_of_a_revocation(shop: Countermand, desk: Desk) -> None:
+    talk = await talk_to(shop, clerk(desk), SOON)
+    placed = await talk.say("book:flight")
+    await until_idle(talk)
+
+    await shop.arevoke(placed.saga.id, reason="a mistake")
+    await until_idle(talk)
+
+    context = await settled_context(talk.chat.client, talk.chat.session)
+    assert desk.booked == []
+    assert "flight" in str(context.messages[-1]["content"])
+
+
+async def test_a_conversation_that_is_terminated_after_it_was_idle_stays_closed(sagas: Countermand, desk: Desk) -> None:
+    node = SlowNode(desk, books=False)
+    talk = await talk_to(sagas, chain(node.run), SOON)
+    await until_idle(talk)
+    assert await conversations_of(talk.chat.client).read_idle_session(talk.chat.session)
+    await talk.begin("Go")
+    await asyncio.to_thread(node.started.wait)
+
+    await talk.chat.client.get_workflow_handle(talk.chat.session).terminate()
+    node.released.set()
+
+    with pytest.raises(SessionClosed):
+        await talk.say("Again")
