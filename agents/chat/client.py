@@ -366,7 +366,10 @@ class ChatClient:
             await asyncio.sleep(_BACKOFF.longest)
 
     async def cancel(self, ticket: AcceptedTurn, reason: str) -> None:
-        """Stop and undo a turn that is running or queued, or the saga that it has begun and left open."""
+        """Ask to stop and undo a turn that is running or queued, or the saga that it has begun and left open.
+
+        The turn may end before the request reaches it, so read its ``result``.
+        """
         await cancel_turn(self.client, self.session, ticket.turn, reason)
 
 

@@ -34,6 +34,7 @@ from countermand import (
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.agents.chat.store import conversations_of
 from countermand.application.conversation import Conversation
 from countermand.saga.model.reports import ApprovalRequest, SagaReport
 from countermand.saga.policy.approvals import decide_approval
@@ -306,7 +307,10 @@ async def test_watching_a_turn_queries_it_only_when_its_history_has_grown(sagas:
     counter = _QueryCounter()
     plain = await sagas.client()
     client = Client(
-        plain.service_client, namespace=plain.namespace, data_converter=plain.data_converter, interceptors=[counter]
+        plain.service_client,
+        namespace=plain.namespace,
+        data_converter=plain.data_converter,
+        interceptors=[counter, conversations_of(plain)],
     )
     chat = ChatClient(client=client, task_queue=sagas.task_queue, session=uuid.uuid4().hex, graph=served)
     ticket = await chat.say(SendMessageRequest(text="go"))

@@ -74,7 +74,7 @@ async def test_the_page_shows_a_pending_call_and_a_cancel_recalls_it(sagas: Coun
     paying = asyncio.create_task(chat.asay("pay:a"))
     await awaited(client, opened.saga.id)
 
-    shown = (await read_view(client, f"{chat.session}/t2")).steps[-1].pending
+    shown = (await read_view(client, f"{chat.session}/t1")).steps[-1].pending
     paying.cancel()
     await asyncio.wait([paying])
 

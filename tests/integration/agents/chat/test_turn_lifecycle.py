@@ -135,12 +135,17 @@ async def test_a_turn_that_is_stopped_before_its_saga_makes_no_call(
     ticket = await talk.begin("Go")
     await asyncio.to_thread(node.started.wait)
 
+    async def is_stopped() -> bool:
+        report = await talk.chat.report(ticket)
+        return report is not None and report.cancelled
+
     await talk.chat.cancel(ticket, "a mistake")
+    await until(is_stopped)
     node.released.set()
     result = await talk.chat.result(ticket)
 
     assert desk.made == []
-    assert not result.ending.executed
+    assert (result.ending, result.saga.cancelled) == ("compensated", True)
 
 
 async def test_a_queued_turn_that_is_stopped_never_runs(sagas: Countermand, desk: Desk) -> None:
@@ -185,7 +190,7 @@ async def test_an_idle_conversation_learns_of_a_revocation(shop: Countermand, de
     placed = await talk.say("book:flight")
     await until_idle(talk)
 
-    await shop.arevoke(placed.saga.id, reason="a mistake")
+    await shop.arevoke(placed.saga.id, by="bob", reason="a mistake")
     await until_idle(talk)
 
     context = await settled_context(talk.chat.client, talk.chat.session)
