@@ -58,7 +58,7 @@ from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_tex
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.owners import ownership_of_batch
+from countermand.saga.history.owners import ownership_of_batch, ownership_of_session
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
     bounded_gather,
@@ -67,7 +67,7 @@ from countermand.saga.history.temporal_queries import (
     read_start_input,
 )
 from countermand.saga.idempotency.requests import check_key
-from countermand.saga.model.access import TenantScope
+from countermand.saga.model.access import Ownership, TenantScope
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError
 from countermand.saga.model.ids import RESERVED
@@ -146,6 +146,23 @@ async def newest_request(client: Client, events: Sequence[HistoryEvent]) -> Turn
             (request,) = await client.data_converter.decode(scheduled.input.payloads[:1], [TurnRequest])
             return request
     return None
+
+
+async def count_started_turns(client: Client, events: Sequence[HistoryEvent]) -> int:
+    """Return how many turns a session has started, in a history or before it."""
+    if request := await newest_request(client, events):
+        return request.turn
+    given = events[0].workflow_execution_started_event_attributes.input.payloads
+    (start,) = await client.data_converter.decode(given, [SessionInput])
+    return len(start.turn_ids) - len(start.queued)
+
+
+async def ownership_of_conversation(client: Client, session: str) -> Ownership | None:
+    """Who has sent a conversation's first message, also after Temporal has deleted its workflow."""
+    if ownership := await ownership_of_session(client, session):
+        return ownership
+    first = await conversations_of(client).read_turn(session, 1)
+    return Ownership.of(first.message.sender) if first else None
 
 
 async def wait_for_turn(client: Client, session: str, turn: int) -> None:

@@ -1,5 +1,6 @@
 """The state of a session: what its workflow starts with and continues with, and what its clients send and read."""
 
+import re
 import uuid
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -31,6 +32,12 @@ TURNS_PER_RUN = 200
 def turn_id_of(session: str, turn: int) -> str:
     """The id of a turn, and of the saga that it begins, if it needs one."""
     return f"{session}/t{turn}"
+
+
+def parse_turn_id(turn_id: str) -> tuple[str, int] | None:
+    """The session and the number in a turn's id; None for an id of another form."""
+    found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/t([1-9][0-9]{0,3})", turn_id)
+    return (found[1], int(found[2])) if found else None
 
 
 class TurnState(StrEnum):

@@ -10,6 +10,7 @@ there. Each of these values is a checkpoint too, so that it is encrypted, expire
 """
 
 import asyncio
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -114,6 +115,19 @@ class ConversationStore(Interceptor):
     async def read_turn(self, session: str, number: int) -> StoredTurn | None:
         """Return a turn; None if it has no answer, or has expired. It is final once its session counts it as ended."""
         return await self._get(session, f"{_TURN_NAMESPACE}{number}", StoredTurn)
+
+    async def count_turns(self, session: str) -> int:
+        """Return how many turns of a conversation are stored, including those that can't be decrypted."""
+
+        def is_missing(number: int) -> bool:
+            at = {"thread_id": session, "checkpoint_ns": f"{_TURN_NAMESPACE}{number}"}
+            try:
+                return self.checkpointer.get_tuple({"configurable": at}) is None
+            except UndecodableValue:
+                return False
+
+        # Turns are stored in order, and their numbers have at most four digits.
+        return await asyncio.to_thread(bisect_left, range(1, 10_000), x=True, key=is_missing)
 
     async def write_idle_session(self, session: str, state: SessionInput | None) -> None:
         """Store the state with which a session's workflow can be started again; None if it must not be."""

@@ -10,16 +10,17 @@ The audit log is append-only. It stores arguments and results as salted digests,
 """
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
-from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
 
 from countermand.agents.batch.lines import BatchRef
 from countermand.agents.chat.session_state import TurnState, turn_id_of
-from countermand.agents.chat.store import messages_of, sessions_of
+from countermand.agents.chat.store import ConversationStore, messages_of, sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.langgraph.transaction.run_recorder import RECORDING
 from countermand.cache.connection import RedisConnection, RedisUnavailable
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 
 _NOT_SAGAS = {RETRY_ACTIVITY, "StoredData"}
-"""Workflows that only hold a message or pass it on to its saga. They are erased, but not counted as sagas."""
+"""Workflows that only hold data or deliver it. They are erased, but not counted as sagas."""
 
 
 class _WorkflowRunRef(NamedTuple):
@@ -89,31 +90,34 @@ async def forget(
         ErasureRefused: A saga or a batch of the user has not ended, or Redis is unavailable.
     """
     owner = Principal(user=user, tenant=tenant)
+    store = ConversationStore(threads)
     listed = [run async for run in client.list_workflows(owner_query(owner))]
     sessions = {run.id for run in listed if run.workflow_type == SESSION_TYPE}
+    sessions |= await _stored_sessions(client, threads, owner)
     batches = [run for run in listed if run.workflow_type == BATCH_TYPE]
     recorded = await records_of(client).ids_of(owner)
     sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {SESSION_TYPE, BATCH_TYPE}}
 
     # Check before anything changes, so that a refusal leaves the conversations open.
-    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), batches)
-    await bounded_gather(lambda name: if_found(client.get_workflow_handle(name).signal(ChatSession.close)), sessions)
+    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, store, sessions), batches)
+    await bounded_gather(lambda session: _close(client, store, session), sessions)
     # A turn may have begun since that check. None can now that the conversations are closed, so check again.
-    sagas |= await _ids_of_turns(client, sessions)
+    sagas |= await _ids_of_turns(client, store, sessions)
     ended = await _ended_runs(client, owner, sagas, batches)
 
-    sessions |= await _sessions_without_workflow(client, threads, owner)
+    session_runs = await bounded_gather(lambda session: _last_run(client, session), sessions)
     await _erase_from_redis(redis, tenant, sessions)
     # With the setting ``record_runs``, a saga's input and model responses are stored as one more thread.
     recordings = [RECORDING + saga for saga in sagas]
     messages = await asyncio.to_thread(messages_of, owner, threads)
-    await asyncio.to_thread(threads.delete_threads, [*messages, *sessions, *sagas, *recordings])
+    # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)
+    await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
     await records_of(client).erase(owner)
 
     # The listed runs are deleted last: a repeated call finds everything else through them.
     listed_runs = {_WorkflowRunRef(run.id, run.run_id) for run in listed}
-    ended_runs = {_WorkflowRunRef(run.id, run.run_id) for run in ended}
+    ended_runs = {_WorkflowRunRef(run.id, run.run_id) for run in (*ended, *session_runs) if run}
     pages = await _pages(client, owner, batches)
     await _delete(client, pages)
     await _delete(client, ended_runs - listed_runs)
@@ -125,11 +129,31 @@ async def forget(
     return ErasureReport(conversations=len(sessions), batches=len({run.id for run in batches}), sagas=len(erased))
 
 
-async def _sessions_without_workflow(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
-    """Return the user's closed conversations whose histories have expired, unless their ids are in use again."""
+async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
+    """Return the user's conversations, also those that Temporal has deleted, unless somebody else now has their ids."""
     stored = await asyncio.to_thread(sessions_of, owner, threads)
     workflows = await bounded_gather(lambda session: describe_workflow(client, session), stored)
-    return stored - {workflow.id for workflow in workflows if workflow}
+    return stored - {
+        run.id
+        for run in workflows
+        if run and (run.workflow_type, owner_in(run.typed_search_attributes)) != (SESSION_TYPE, owner)
+    }
+
+
+async def _close(client: Client, store: ConversationStore, session: str) -> None:
+    """Make a session refuse further messages, whether it is running or idle."""
+    handle = client.get_workflow_handle(session)
+    await if_found(handle.signal(ChatSession.close))
+    await store.write_idle_session(session, None)
+    # A message may have started an idle session in between.
+    await if_found(handle.signal(ChatSession.close))
+
+
+async def _last_run(client: Client, session: str) -> WorkflowExecution | None:
+    """Wait until a session that was closed stores nothing more. Return its last run, which may not be listed yet."""
+    with suppress(WorkflowFailureError):
+        await if_found(client.get_workflow_handle(session).result())
+    return await describe_workflow(client, session)
 
 
 async def _erase_from_redis(redis: RedisConnection, tenant: str, sessions: set[str]) -> None:
@@ -150,13 +174,14 @@ async def _delete_salts(salts: SaltStore, sagas: set[str]) -> set[str]:
     return had_salt
 
 
-async def _ids_of_turns(client: Client, sessions: set[str]) -> set[str]:
-    """Return every workflow id that the sessions' turns can have. Raises ``ErasureRefused`` if a turn has not ended.
+async def _ids_of_turns(client: Client, store: ConversationStore, sessions: set[str]) -> set[str]:
+    """Return the ids of the sessions' turns. Raises ``ErasureRefused`` if a turn has not ended.
 
-    The ids are derived from the number of turns, because Temporal does not list all of these workflows for the user.
+    The ids are derived from the number of turns, because a turn without a saga has a salt, but no workflow.
     """
     ids: set[str] = set()
     for session in sessions:
+        ids.update(turn_id_of(session, turn) for turn in range(1, await store.count_turns(session) + 1))
         handle = client.get_workflow_handle(session)
         status = await if_found(handle.query(ChatSession.status))
         if not status or not status.turns:

@@ -2,8 +2,8 @@
 
 After a new key was put first in the list, three kinds of data still need the old key:
 
-- Values in SQL get the new key.
-- The workflows that never close, locks and conversations, continue with a new history.
+- Values in SQL get the new key. They include the states of idle conversations.
+- The workflows that may never close, locks and active conversations, continue with a new history.
 - All other histories can't be changed, and expire. ``rekey`` records the time of the rotation. Workflows that start
   later use only the new key, so the old one can be removed when no earlier workflow is left.
 

@@ -4,11 +4,10 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
-from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.chat.session_state import SessionStatus
-from countermand.agents.chat.store import ConversationStore
-from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.session_state import SessionStatus, parse_turn_id
+from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session
 from countermand.cache.values import (
     FactConflict,
     FactRefused,
@@ -21,8 +20,9 @@ from countermand.saga.history.owners import SESSION_TYPE, may_read_saga
 from countermand.saga.history.temporal_queries import if_found, owner_query
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.masking import masked
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
+from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
 from countermand.servers.access.mcp import caller
 from countermand.servers.access.users import Permission
 
@@ -47,14 +47,13 @@ class TemporalSessionReader:
     """The sessions of the caller's tenant. A session of another tenant is treated as not found.
 
     Args:
-        client: Connected with ``CountermandPlugin``.
-        conversations: Has the contexts that sessions name.
+        client: Connected with the workers' ``ConversationStore``.
         tenant: The tenant of a client over stdio.
     """
 
-    def __init__(self, client: Client, conversations: ConversationStore, *, tenant: str = "default") -> None:
+    def __init__(self, client: Client, *, tenant: str = "default") -> None:
         self._client = client
-        self._conversations = conversations
+        self._conversations = conversations_of(client)
         self._tenant = tenant
 
     @property
@@ -78,6 +77,8 @@ class TemporalSessionReader:
     async def context(self, session: str) -> SessionContext | None:
         """A session's conversation."""
         status = await _found(self._session(session).query(ChatSession.status))
+        # Temporal may have deleted the workflow of an idle session.
+        status = status or await self._conversations.read_idle_session(session)
         if status is None or status.tenant != self.tenant:
             return None
         if status.context is None:
@@ -88,6 +89,9 @@ class TemporalSessionReader:
     async def facts(self, session: str) -> SessionFacts | None:
         """A session's facts."""
         facts = await _found(self._session(session).query(ChatSession.facts))
+        if facts is None and (idle := await self._conversations.read_idle_session(session)):
+            version = sum(fact.version for fact in idle.facts)
+            facts = SessionFacts(tenant=idle.tenant, session=session, version=version, facts=idle.facts)
         if facts is None or facts.tenant != self.tenant:
             return None
         return facts
@@ -101,16 +105,28 @@ class TemporalSessionReader:
         if masked(plain) != plain:
             return FactRefused(reason="the value contains a card number or an API key: store a reference to it instead")
         try:
-            return await self._session(session).execute_update(ChatSession.put_fact, put)
+            while not (result := await if_found(self._session(session).execute_update(ChatSession.put_fact, put))):
+                if not await reopen_session(self._client, session):
+                    return FactRefused(reason="the session is closed: its facts can't be changed")
         except WorkflowUpdateFailedError as error:
             return FactRefused(reason=str(error.cause))
-        except RPCError as error:
-            if error.status is RPCStatusCode.NOT_FOUND:
-                return FactRefused(reason="the session is closed: its facts can't be changed")
-            raise
+        return result
 
     async def saga_status(self, saga_id: str) -> JsonObject | None:
-        """The ledger of a saga of this tenant."""
+        """The ledger of a saga of this tenant. That of a turn without a saga is committed, and has no steps."""
+        turn = parse_turn_id(saga_id)
+        stored = turn and await self._conversations.read_turn(*turn)
+        if stored and not stored.saga_id and stored.message.sender.tenant == self.tenant:
+            empty = SagaDetail(
+                id=saga_id,
+                state=SagaState.COMMITTED,
+                running=False,
+                cause=None,
+                cancelled=False,
+                residuals=(),
+                steps=(),
+            )
+            return empty.model_dump(mode="json")
         if not await may_read_saga(self._client, saga_id, self._scope):
             return None
         try:

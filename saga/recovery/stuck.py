@@ -7,7 +7,7 @@ from itertools import chain
 
 from pydantic import Field
 from temporalio.api.common.v1 import WorkflowExecution
-from temporalio.api.enums.v1 import EventType, WorkflowTaskFailedCause
+from temporalio.api.enums.v1 import EventType, PendingActivityState, WorkflowTaskFailedCause
 from temporalio.api.history.v1 import WorkflowTaskFailedEventAttributes
 from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverseRequest
 from temporalio.client import Client, WorkflowExecutionDescription
@@ -158,10 +158,7 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
         cause, why = await _diagnose_failing_task(client, execution)
         return stuck(cause, f"its workflow task failed {task.attempt - 1} times: {why}")
 
-    waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
-    # Without a pending task the time is unset, and reads as 1970.
-    if task.HasField("original_scheduled_time") and waited > grace_period:
-        detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
+    if detail := _why_not_taken(execution, grace_period):
         return stuck(StuckCause.NO_WORKER, detail)
 
     # A served turn sets this memo while it waits for a release that has a node or a tool which it needs.
@@ -169,6 +166,25 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
         return stuck(StuckCause.RELEASE, f"it is held, because {missing}")
     if detail := await _why_undelivered(client, execution):
         return stuck(StuckCause.UNDELIVERED, detail)
+    return None
+
+
+def _why_not_taken(execution: WorkflowExecutionDescription, grace_period: timedelta) -> str | None:
+    """Describe a workflow task or a conversation's message that no worker takes; None if there is none."""
+    task = execution.raw_description.pending_workflow_task
+    waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
+    # Without a pending task the time is unset, and reads as 1970.
+    if task.HasField("original_scheduled_time") and waited > grace_period:
+        return f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
+    if execution.workflow_type != "ChatSession":
+        return None
+
+    # The message's turn has no saga yet, so no list of sagas shows it.
+    for activity in execution.raw_description.pending_activities:
+        waited = datetime.now(UTC) - activity.scheduled_time.ToDatetime(UTC)
+        if activity.state == PendingActivityState.PENDING_ACTIVITY_STATE_SCHEDULED and waited > grace_period:
+            queue = activity.activity_options.task_queue.name
+            return f"no worker on {queue} has taken its message for {waited.total_seconds():.0f} s"
     return None
 
 

@@ -77,6 +77,9 @@ from countermand.saga.workflows.messages import (
 
 RUN_GRAPH = "run_graph"
 
+FIRST_RUN = "the first run"
+"""The summary of the timer that runs while the session makes a turn's first run."""
+
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
@@ -400,7 +403,7 @@ class GraphTurn(ApplicationSaga):
         checks = count()
         while self._first_run is None:
             pause = _SESSION_BACKOFF.after_retries(next(checks))
-            has_ended = await wait_until(lambda: self._first_run is not None, within=pause, summary="the first run")
+            has_ended = await wait_until(lambda: self._first_run is not None, within=pause, summary=FIRST_RUN)
             if not has_ended and not await self._signal_session(0):
                 return RunFailure()
         return self._first_run

@@ -62,8 +62,8 @@ async def serve(
         cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
         checkpoints = stack.enter_context(closing(open_checkpoints(settings)))
-        client = await connect(endpoints, settings=settings)
-        sessions = TemporalSessionReader(client, ConversationStore(checkpoints), tenant=own_tenant)
+        client = await connect(endpoints, settings=settings, conversations=ConversationStore(checkpoints))
+        sessions = TemporalSessionReader(client, tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), SessionFeed(redis))
 
         if access is None:

@@ -13,6 +13,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cli.options.graphs import configured_application
 from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
@@ -36,6 +37,7 @@ from countermand.runtime.doctor.checks import DoctorFinding, DoctorStatus, diagn
 from countermand.runtime.doctor.facts import LocalReleaseFacts, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.servers import temporal_alone
+from countermand.runtime.restored_conversations import close_conversations
 from countermand.saga.audit.entries import RestoreEntry
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
 from countermand.saga.audit.log import SaltStore
@@ -209,6 +211,9 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
             print_progress("Looking for sagas that Temporal has and the log lacks")
             appended = await append_lost(client, log)
         held = await hold_everything(client)
+        with closing(open_checkpoints(settings)) as threads:
+            closed = await close_conversations(client, ConversationStore(threads))
+        held = held.model_copy(update={"stopped": tuple(sorted({*held.stopped, *closed}))})
 
     # ``saga reconcile`` finds effects through a tool's ``list_effects``. For the other tools, the operator must look
     # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.

@@ -7,11 +7,18 @@ from typing_extensions import override
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.state import outcomes_to_retry
-from countermand.agents.chat.client import MessageNotEditable, PendingMessageEdit
+from countermand.agents.chat.client import (
+    MessageNotEditable,
+    PendingMessageEdit,
+    cancel_turn,
+    ownership_of_conversation,
+)
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest
+from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest, parse_turn_id
+from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
@@ -147,8 +154,21 @@ def check_may_revoke(call: RequestContext, graph: ServedGraph) -> None:
 
 
 async def stop(call: RequestContext, given: SagaRefInput) -> JsonValue:
-    """Cancel a saga, which undoes its steps."""
-    await call.site.client.get_workflow_handle(given.saga).cancel(reason=f"stopped by {call.user.name}")
+    """Cancel a saga, which undoes its steps; or a turn, which may not have started its saga yet."""
+    client = call.site.client
+    reason = f"stopped by {call.user.name}"
+    turn = parse_turn_id(given.saga)
+    # An application may give its saga an id that looks like a turn of somebody else's conversation.
+    owner = turn and await ownership_of_conversation(client, turn[0])
+    if not (turn and owner and owner.may_control(call.user.scope(Permission.STOP))):
+        await client.get_workflow_handle(given.saga).cancel(reason=reason)
+        return {}
+
+    await cancel_turn(client, *turn, reason)
+    # The turn may have ended, and left the saga of an earlier turn open.
+    stored = await conversations_of(client).read_turn(*turn)
+    if stored and stored.saga_id:
+        await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
     return {}
 
 

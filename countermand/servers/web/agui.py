@@ -9,7 +9,6 @@ The events are derived from the session's live topic (``live_topics.py``), which
 """
 
 import json
-import re
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 
@@ -42,7 +41,7 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState, parse_turn_id
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
@@ -248,17 +247,15 @@ async def _own_turn(call: RequestContext, saga_id: str) -> AcceptedTurn:
     Raises:
         NotFound: The saga is not in one of the user's conversations.
     """
-    # ``<session>/t<n>`` is the saga of one turn. ``<session>/s<n>`` spans several, beginning with turn n.
-    found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/([st])([0-9]{1,4})", saga_id)
+    found = parse_turn_id(saga_id)
     if found is None:
         raise NotFound(f"turn {saga_id!r}")
-    session, kind, number = found.groups()
+    session, number = found
     await sessions.find(call, session, Permission.CHAT, must_exist=True)
-    turn_id = f"{session}/t{number}"
-    first = AcceptedTurn(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
-    if kind == "t":
-        return first
+    first = AcceptedTurn(turn=number, saga_id=saga_id, turn_id=saga_id, state=TurnState.RUNNING)
     status = await call.site.client.get_workflow_handle(session).query(ChatSession.status)
+    if status.open_saga != saga_id:
+        return first
     return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
 
 

@@ -12,8 +12,12 @@ from starlette.routing import Route
 from starlette.types import Message
 from typing_extensions import override
 
-from countermand.saga.history.owners import ownership_of_batch, ownership_of_saga, ownership_of_session
+from countermand.agents.chat.client import ownership_of_conversation
+from countermand.agents.chat.session_state import parse_turn_id
+from countermand.saga.history.owners import ownership_of_batch, ownership_of_saga
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.idempotency.requests import check_key
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.servers.access.failures import EXPECTED, response_to
 from countermand.servers.access.users import Permission, RequestDenied
@@ -56,20 +60,28 @@ class OwnedResourceInput(FrozenModel, ABC):
 
 
 class SagaRefInput(OwnedResourceInput):
-    """An input about a saga."""
+    """An input about a saga, or about a turn, which may have no saga of its own."""
 
     saga: WorkflowId
 
     @override
     async def check(self, call: RequestContext, permission: Permission) -> None:
-        call.user.check(permission, await ownership_of_saga(call.site.client, self.saga), f"saga {self.saga!r}")
+        call.user.check(permission, await self._ownership(call), f"saga {self.saga!r}")
         scope = call.user.scope(permission)
         if permission is Permission.VIEW or not isinstance(scope, Principal):
             return
         # A user starts sagas here only by messages. An application's own run for that user may be charging a late fee.
-        conversation = await ownership_of_session(call.site.client, self.saga.partition("/")[0])
+        conversation = await ownership_of_conversation(call.site.client, self.saga.partition("/")[0])
         if conversation is None or not conversation.may_control(scope):
             raise RequestDenied(f"saga {self.saga!r} is not part of your conversations: ask an operator")
+
+    async def _ownership(self, call: RequestContext) -> Ownership | None:
+        client = call.site.client
+        turn = parse_turn_id(self.saga)
+        if turn is None or await describe_workflow(client, self.saga):
+            return await ownership_of_saga(client, self.saga)
+        session, _ = turn
+        return await ownership_of_saga(client, self.saga) or await ownership_of_conversation(client, session)
 
 
 class BatchRefInput(OwnedResourceInput):

@@ -1,12 +1,13 @@
 """Producers of live topics: pending approvals, residuals, conversations, and server health."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from pydantic import JsonValue
 from temporalio.client import Client
 
+from countermand.agents.chat.client import newest_request
 from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
-from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
@@ -16,7 +17,7 @@ from countermand.saga.recovery.janitor import janitor_health
 from countermand.saga.recovery.saga_reader import read_residuals
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.servers.web.live_topics import TopicState
-from countermand.servers.web.saga_detail import TurnStartFields
+from countermand.servers.web.sessions import read_turn_view
 from countermand.servers.web.views import as_json, referenced_objects
 
 MAX_LISTED = 100
@@ -74,10 +75,17 @@ async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
 async def conversations(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest conversations, each with its first message."""
     query = f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(scope)}"
-    started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}
+    started: dict[str, datetime] = {}
+    # A conversation has one more run each time that it is continued after an idle hour.
+    async for run in client.list_workflows(query, page_size=4 * _RECENT_CONVERSATIONS):
+        started.setdefault(run.id, run.start_time)
+        if len(started) == _RECENT_CONVERSATIONS:
+            break
 
     async def describe(session: str) -> JsonValue:
-        first = await if_found(read_start_input(client, f"{session}/t1", TurnStartFields))
-        return {"id": session, "started": started[session].isoformat(), "text": first.text[:200] if first else ""}
+        first = await read_turn_view(client, session, 1, None)
+        if first is None and (history := await if_found(client.get_workflow_handle(session).fetch_history())):
+            first = await read_turn_view(client, session, 1, await newest_request(client, history.events))
+        return {"id": session, "started": started[session].isoformat(), "text": first.said[:200] if first else ""}
 
     topic.put("conversations", await bounded_gather(describe, started))

@@ -1,7 +1,8 @@
 """Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis.
 
 While a saga runs, its own history has nearly all that a page shows, and Temporal reports each new event. Afterwards,
-other workflows may change it: a recovery, a revocation or its residuals. These are polled (``read_view``).
+other workflows may change it: a recovery, a revocation or its residuals. Their lengths are polled. Temporal Cloud
+bills each query, so a saga is asked for its report only after one of its histories has grown.
 """
 
 import asyncio
@@ -12,10 +13,9 @@ from pydantic import BaseModel
 from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
-from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.chat.turn_io import TurnResult
-from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.chat.workflows.graph_turn import FIRST_RUN, GraphTurn
 from countermand.saga.history.runs import read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
 from countermand.saga.history.temporal_queries import follow_history, if_found
@@ -24,47 +24,51 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.records.search import contents_of
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
-from countermand.servers.web.live_topics import TopicState, repeated
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga, workflows_of
+from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import (
     SagaView,
     StepView,
-    as_elements,
     is_final,
     referenced_objects,
     step_views,
-    total,
 )
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _POLL_INTERVAL = 1.0
 
+_STILL_CHANGING = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+"""The states in which another workflow continues a saga whose own has closed."""
 
-class TurnStartFields(BaseModel):
+
+class _TurnStartFields(BaseModel):
     """The part of a turn's start input that a page shows."""
 
     text: str = ""
     principal: Principal = Principal()
 
 
-async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
-    """Yield a saga whenever it changes, until it has ended, including the recovery of one that was terminated.
+async def follow_saga(client: Client, saga_id: str, *, forever: bool = False) -> AsyncGenerator[SagaView]:
+    """Yield a saga whenever it changes, until nothing is left to undo or to decide. Raises like ``read_view``.
 
-    Raises:
-        RPCError: The saga does not exist, or Temporal does not respond.
+    With ``forever``, it then waits for a revocation.
     """
-    async for events in follow_history(client, saga_id):
-        yield await _own_view(client, saga_id, events)
-        if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
-            return
-
-    # The workflow was terminated or has failed, so that another one finishes the saga.
+    seen = None
     while True:
-        view = await read_view(client, saga_id)
-        yield view
-        if not view.running:
-            return
+        runs = await workflows_of(client, saga_id)
+        if any(run.id == saga_id and run.close_time is None for run in runs):
+            async for events in follow_history(client, saga_id):
+                yield await _own_view(client, saga_id, events)
+            continue
+
+        lengths = {run.run_id: run.history_length for run in runs}
+        if lengths != seen:
+            seen = lengths
+            view = await read_view(client, saga_id)
+            yield view
+            if not (forever or view.running or view.state in _STILL_CHANGING):
+                return
         await asyncio.sleep(_POLL_INTERVAL)
 
 
@@ -80,6 +84,9 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         own = await _own_view(client, saga_id, history.events)
     else:
         own = await _recorded_view(client, saga_id)
+    if own.ending and len(await workflows_of(client, saga_id)) == 1:
+        # A turn's result has its saga's report, so no worker is needed.
+        return own
 
     detail = await read_saga(client, saga_id)
     # ``detail`` includes what other workflows have undone since. Take only the undos from it, because the steps in
@@ -138,16 +145,16 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
         result = await decode(converter, last.workflow_execution_completed_event_attributes.result, TurnResult)
     steps = await recorded_steps(events, converter)
     report = result.saga if result else None
-    if report is None and _needs_query(events, steps, running=running):
+    if report is None and await _needs_query(client, events, steps, running=running):
         report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
-    turn_start = await decode(converter, started.input, TurnStartFields) if is_turn else TurnStartFields()
+    turn_start = await decode(converter, started.input, _TurnStartFields) if is_turn else _TurnStartFields()
 
     views = step_views(tools, steps, report, _attempts(events))
     state = report.state if report else SagaState.OPEN
     reads = {view.no for view in views if view.effect is EffectKind.READ}
     writes = [step for step in steps if step.no not in reads]
     principal = steps[0].call.principal if steps else turn_start.principal
-    return SagaView(
+    view = SagaView(
         id=saga_id,
         state=state,
         running=running,
@@ -160,21 +167,20 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
         summary=contents_of(saga_id, state, writes, tools).summary,
         said=turn_start.text,
         by=principal.user,
-        text=result.text if result else "",
-        answer=tuple(as_elements(result.text)) if result else (),
-        ending=result.ending if result else "",
-        usage=total(result.usage) if result else None,
     )
+    return view.with_answer(result) if result else view
 
 
-def _needs_query(events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], *, running: bool) -> bool:
+async def _needs_query(
+    client: Client, events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], *, running: bool
+) -> bool:
     """Whether a saga must be asked for its report, because its history lacks something that a page shows.
 
     Pages must not slow down the workers, so a saga that is just making calls is not asked. The history lacks only its
     outcome, an approval for which it waits, and the cause of a rollback.
     """
     is_rolling_back = any(step.undo_no for step in steps)
-    return not running or _has_running_timer(events) or is_rolling_back
+    return not running or is_rolling_back or await _has_running_timer(client, events)
 
 
 async def _with_referenced_objects(client: Client, saga_id: str, step: StepView) -> StepView:
@@ -184,16 +190,17 @@ async def _with_referenced_objects(client: Client, saga_id: str, step: StepView)
     return step.model_copy(update={"subjects": await referenced_objects(client, saga_id, step.approval.args)})
 
 
-def _has_running_timer(events: Sequence[HistoryEvent]) -> bool:
-    """Whether a timer is running, as it does while a call waits for an approval."""
-    timers: set[int] = set()
+async def _has_running_timer(client: Client, events: Sequence[HistoryEvent]) -> bool:
+    """Whether a timer is running, as it does while a call waits for an approval. That of a first run does not count."""
+    timers: dict[int, HistoryEvent] = {}
     for event in events:
         if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED:
-            timers.add(event.event_id)
+            timers[event.event_id] = event
         # In an event of another type these ids are 0, which no timer has.
-        timers.discard(event.timer_fired_event_attributes.started_event_id)
-        timers.discard(event.timer_canceled_event_attributes.started_event_id)
-    return bool(timers)
+        timers.pop(event.timer_fired_event_attributes.started_event_id, None)
+        timers.pop(event.timer_canceled_event_attributes.started_event_id, None)
+    summaries = [timer.user_metadata.summary for timer in timers.values() if timer.user_metadata.HasField("summary")]
+    return len(timers) > (await client.data_converter.decode(summaries)).count(FIRST_RUN)
 
 
 def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
@@ -217,16 +224,5 @@ def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
 
 async def follow_page(client: Client, saga_id: str, topic: TopicState, *, with_errors: bool) -> None:
     """Publish a saga, even after it ends: it may be revoked, and its residuals decided."""
-    try:
-        async for view in follow_saga(client, saga_id):
-            topic.put("saga", view.shown(with_errors=with_errors))
-    except RPCError as error:
-        # If Temporal has deleted the history, ``read_view`` still finds the saga's record.
-        if error.status is not RPCStatusCode.NOT_FOUND:
-            raise
-
-    async def read(topic: TopicState) -> None:
-        view = await read_view(client, saga_id)
+    async for view in follow_saga(client, saga_id, forever=True):
         topic.put("saga", view.shown(with_errors=with_errors))
-
-    await repeated(read)(topic)

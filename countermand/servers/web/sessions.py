@@ -1,66 +1,48 @@
 """Users' conversations: finds one by its name, and follows its turns and the model's words as they arrive.
 
-A session's history says only which turns have started. ``SessionTopicProducer`` follows that history, and starts one
-task per turn to follow its saga. Another task reads the model's words from the feed in Redis.
+``SessionTopicProducer`` follows a session's history, and reads messages and answers from the store whenever that has
+grown. It starts one task for each saga, and another that reads the model's words from the feed in Redis. It sends the
+session nothing, so a page needs no worker, and keeps no session awake.
 """
 
 import asyncio
 import hashlib
 import re
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from pydantic import BaseModel
-from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCError
 
-from countermand.agents.chat.client import ChatClient
-from countermand.agents.chat.store import TEXT
+from countermand.agents.chat.client import ChatClient, count_started_turns, newest_request, ownership_of_conversation
+from countermand.agents.chat.session_state import MessageRef, TurnRequest, turn_id_of
+from countermand.agents.chat.store import TEXT, conversations_of
 from countermand.agents.chat.workflows.chat_session import SHOWN_TURNS
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import NAME, FeedEvent
 from countermand.saga.execution.residuals_workflow import SETTLED
-from countermand.saga.history.owners import ownership_of_session
-from countermand.saga.history.runs import describe_workflow, read_closed
-from countermand.saga.history.temporal_queries import follow_history
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.temporal_queries import follow_history, if_found
 from countermand.saga.model.access import Ownership
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.reports import LASTING, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.recovery.saga_reader import SagaNotFound
 from countermand.servers.access.users import MESSAGE_COST, AuthenticatedUser, Permission
 from countermand.servers.web.live_topics import TopicState
-from countermand.servers.web.saga_detail import follow_saga, read_view
+from countermand.servers.web.saga_detail import follow_saga
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import SagaView
 
-RETRY_AFTER = 0.3
-"""Seconds until a session or a turn is read again that does not exist yet."""
+_BACKOFF = Backoff(0.1, 1, factor=1.1)
+"""The pauses between looks for a workflow that has not been started, for which Temporal has no long poll."""
 
 FEED_RETRY = 2.0
 """Seconds until the feed is read again after Redis was unavailable."""
 
-_STILL_CHANGING = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-"""The states in which a saga changes although its turn has ended, so that it is polled."""
-
-_POLL_INTERVAL = 2.0
-
 _LONGEST_NAME = 39
 """The longest conversation name that fits in a 64-character id with the owner's digest; enough for a UUID."""
-
-
-class _SessionInputFields(BaseModel):
-    """The part of ``SessionInput`` that a session carries over when it continues as new.
-
-    Attributes:
-        turn_ids: One for each message that the session has accepted.
-        queued: Those of the messages whose turns have not started.
-    """
-
-    turn_ids: tuple[str, ...] = ()
-    queued: tuple[object, ...] = ()
 
 
 @dataclass
@@ -80,149 +62,118 @@ class SessionTopicProducer:
     session: str
     topic: TopicState
     with_errors: bool
-    _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
-    _saga_of_turn: dict[int, str] = field(default_factory=dict[int, str])
-    _committed_turns: list[int] = field(default_factory=list[int])
+    # Each turn without its saga's steps, and the task that adds them, by the saga's id.
+    _turns: dict[int, SagaView] = field(default_factory=dict[int, SagaView])
+    _followers: dict[str, asyncio.Task[None]] = field(default_factory=dict[str, asyncio.Task[None]])
 
     async def run(self) -> None:
-        """Follow the session until it is closed and its last turn has ended."""
+        """Follow the session until it is closed for good, and its sagas have ended."""
         words = asyncio.create_task(self._read_words())
         try:
             await self._follow_session()
-            await asyncio.gather(*self._turns.values())
+            self.topic.put("closed", value=True)
+            # A session that was terminated stores no answer to its last turn.
+            for number, turn in self._turns.items():
+                self._set_turn(number, turn.model_copy(update={"running": False}))
+            await asyncio.gather(*self._followers.values())
         finally:
-            for task in (words, *self._turns.values()):
+            for task in (words, *self._followers.values()):
                 task.cancel()
 
     async def _follow_session(self) -> None:
-        """Start a task for each turn that the session begins, until the session is closed."""
+        """Follow one run of the session's workflow after another. A new or an idle conversation may have none."""
+        store = conversations_of(self.client)
         while True:
-            try:
-                seen = 0
-                async for events in follow_history(self.client, self.session):
-                    self._start_turns(await self._newest_turn(events))
-                    await self._refresh_settled_turns(events[seen:])
-                    seen = len(events)
-                # A history also ends when its session continues as new. The loop then follows the next run.
-                described = await self.client.get_workflow_handle(self.session).describe()
-                if described.close_time is not None:
-                    self.topic.put("closed", value=True)
+            run_id = await self._newest_run_id()
+            await if_found(self._follow_run())
+            await self._read_turns(await store.count_turns(self.session), None)
+            is_closed = (run_id or self._turns) and not await store.read_idle_session(self.session)
+
+            pauses = _BACKOFF.seconds()
+            while await self._newest_run_id() == run_id:
+                if is_closed:
                     return
-            except RPCError as error:
-                # A new conversation has no workflow before its first message.
-                if error.status is not RPCStatusCode.NOT_FOUND:
-                    raise
-                await asyncio.sleep(RETRY_AFTER)
+                await asyncio.sleep(next(pauses))
 
-    async def _newest_turn(self, events: Sequence[HistoryEvent]) -> int:
-        """The number of the newest turn that was started, in this run of the session or before it."""
-        given = events[0].workflow_execution_started_event_attributes.input.payloads
-        (start,) = await self.client.data_converter.decode(given, [_SessionInputFields])
-        turns: list[int] = []
-        for event in events:
-            # For each turn, the session starts the child ``<session>/m<turn>``. In other events, this id is empty.
-            child_id = event.start_child_workflow_execution_initiated_event_attributes.workflow_id
-            number = child_id.removeprefix(f"{self.session}/m")
-            if number.isdecimal():
-                turns.append(int(number))
-        started_in_earlier_runs = len(start.turn_ids) - len(start.queued)
-        return max(turns, default=started_in_earlier_runs)
+    async def _newest_run_id(self) -> str | None:
+        described = await describe_workflow(self.client, self.session)
+        return described and described.run_id
 
-    async def _refresh_settled_turns(self, events: Sequence[HistoryEvent]) -> None:
-        """Publish the turns again whose sagas have told the session of a later end, such as a revocation."""
-        for event in events:
-            signal = event.workflow_execution_signaled_event_attributes
-            if signal.signal_name != SETTLED:
+    async def _follow_run(self) -> None:
+        seen = 0
+        async for events in follow_history(self.client, self.session):
+            newest = await count_started_turns(self.client, events)
+            await self._read_turns(newest, await newest_request(self.client, events))
+            for event in events[seen:]:
+                # A saga tells its session of a later end, such as a revocation.
+                signal = event.workflow_execution_signaled_event_attributes
+                if signal.signal_name == SETTLED:
+                    (report,) = await self.client.data_converter.decode(signal.input.payloads, [SagaReport])
+                    self._restart_follower(report.id)
+            seen = len(events)
+
+    async def _read_turns(self, newest: int, request: TurnRequest | None) -> None:
+        """Publish the new turns among the last ``SHOWN_TURNS``, and the one before them, which may have ended."""
+        for number in range(max(1, newest - SHOWN_TURNS + 1, *self._turns), newest + 1):
+            turn = await read_turn_view(self.client, self.session, number, request if number == newest else None)
+            if turn is None:
                 continue
-            (report,) = await self.client.data_converter.decode(signal.input.payloads, [SagaReport])
-            # A turn that has not been published yet will show its current state anyway.
-            for turn in [turn for turn, saga_id in self._saga_of_turn.items() if saga_id == report.id]:
-                await self._refresh_turn(turn)
+            before = self._turns.get(number, turn)
+            self._set_turn(number, turn)
+            if turn.transaction and turn != before:
+                await self._follow_revocations()
 
-    def _start_turns(self, newest: int) -> None:
-        """Make sure that each of the last ``SHOWN_TURNS`` turns has a task that follows it."""
-        for turn in range(max(1, newest - SHOWN_TURNS + 1), newest + 1):
-            if turn not in self._turns:
-                self._turns[turn] = asyncio.create_task(self._follow_turn(turn))
+    def _set_turn(self, number: int, turn: SagaView) -> None:
+        if self._turns.get(number) == turn:
+            return
+        self._turns[number] = turn
+        if turn.transaction:
+            # An answer must not be published with an older state of its saga.
+            self._restart_follower(turn.transaction)
+        else:
+            self._publish(number, turn)
 
-    async def _follow_turn(self, turn: int) -> None:
-        """Publish a turn until it has ended. Then keep publishing its saga, and those it revoked, while they change."""
-        state, seen_running = await self._follow_saga(turn)
+    async def _follow_revocations(self) -> None:
+        """Find the sagas that a turn such as "cancel my order" has revoked. They don't tell their own session."""
+        for saga_id, follower in self._followers.items():
+            if follower.done() and await describe_workflow(self.client, f"{REVOKE}{saga_id}"):
+                self._restart_follower(saga_id)
 
-        # "Cancel the order I just placed" revokes the saga of an earlier turn, which the page shows as committed. If
-        # this turn had ended before the page was opened, the earlier turn's own task has found the revocation.
-        maybe_revoked = list(self._committed_turns) if seen_running else []
-        if state in LASTING:  # Committed or kept, so that it can be revoked.
-            self._committed_turns.append(turn)
-            maybe_revoked.append(turn)
+    def _restart_follower(self, saga_id: str) -> None:
+        if saga_id in self._followers:
+            self._followers[saga_id].cancel()
+        self._followers[saga_id] = asyncio.create_task(self._follow_saga(saga_id))
 
-        changing = [past for past in maybe_revoked if await self._has_revocation(past)]
-        if state in _STILL_CHANGING:
-            changing.append(turn)
-        await asyncio.gather(*(self._poll_while_changing(each) for each in changing))
-
-    async def _has_revocation(self, turn: int) -> bool:
-        return await describe_workflow(self.client, f"{REVOKE}{self._saga_of_turn[turn]}") is not None
-
-    async def _poll_while_changing(self, turn: int) -> None:
-        """Keep publishing a finished turn's saga while it is open, rolls back or needs attention."""
-        while True:
-            with suppress(RPCError):
-                view = await read_view(self.client, self._turn_id(turn))
-                self._put(turn, view)
-                if view.state not in _STILL_CHANGING:
+    async def _follow_saga(self, saga_id: str) -> None:
+        """Publish a saga's turns whenever it changes. A running turn may start its saga late, or never."""
+        for pause in _BACKOFF.seconds():
+            # Temporal or the database may be restarting.
+            with suppress(RPCError, AuditError):
+                is_running = any(turn.running for turn in self._turns_of(saga_id).values())
+                if is_running and not await describe_workflow(self.client, saga_id):
+                    self._publish_saga(saga_id, None)
+                else:
+                    await self._publish_changes(saga_id)
                     return
-            await asyncio.sleep(_POLL_INTERVAL)
+            await asyncio.sleep(pause)
 
-    async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
-        """Publish a turn's saga until it has ended. Return its state, and whether it was seen running."""
-        seen_running = False
-        while True:
-            state: SagaState | None = None
-            try:
-                async for view in follow_saga(self.client, self._turn_id(turn)):
-                    is_first_view = state is None
-                    if is_first_view and view.withdrawn:
-                        # This edit has withdrawn the turns from ``first`` on, and undone a saga that spans into them.
-                        await self._refresh_turn(view.withdrawn.first - 1)
-                    state = view.state
-                    seen_running = seen_running or view.running
-                    self._put(turn, view)
-            except RPCError as error:
-                if error.status is RPCStatusCode.NOT_FOUND and await self._has_ended(turn):
-                    # The turn is older than Temporal's retention. It has a record only if it had an effect.
-                    with suppress(SagaNotFound):
-                        await self._poll_while_changing(turn)
-                    return None, False
-                # The turn's workflow does not exist yet, or Temporal is being restarted.
-                await asyncio.sleep(RETRY_AFTER)
-            else:
-                return state, seen_running
-
-    async def _refresh_turn(self, turn: int) -> None:
-        """Publish a turn again, if it has been published before."""
-        if turn in self._saga_of_turn:
-            with suppress(SagaNotFound):
-                self._put(turn, await read_view(self.client, self._turn_id(turn)))
-
-    async def _has_ended(self, turn: int) -> bool:
-        """Whether a turn without a workflow has already ended. Otherwise it is about to start."""
-        has_successor = turn < max(self._turns)
-        if has_successor:
-            return True
+    async def _publish_changes(self, saga_id: str) -> None:
         try:
-            return await read_closed(self.client, self._turn_id(turn)) is not None
-        except AuditError:
-            # The records can't be read now, so the caller tries again.
-            return False
+            async for saga in follow_saga(self.client, saga_id):
+                self._publish_saga(saga_id, saga)
+        except SagaNotFound:
+            # After Temporal's retention, a saga has a record only if it had an effect.
+            self._publish_saga(saga_id, None)
 
-    def _turn_id(self, turn: int) -> str:
-        return f"{self.session}/t{turn}"
+    def _turns_of(self, saga_id: str) -> dict[int, SagaView]:
+        return {number: turn for number, turn in self._turns.items() if turn.transaction == saga_id}
 
-    def _put(self, turn: int, view: SagaView) -> None:
-        """Publish a turn, and record its saga's id, which differs from the turn's if the saga spans turns."""
-        self._saga_of_turn[turn] = view.transaction or view.id
-        self.topic.put(f"turn/{turn}", view.shown(with_errors=self.with_errors))
+    def _publish_saga(self, saga_id: str, saga: SagaView | None) -> None:
+        for number, turn in self._turns_of(saga_id).items():
+            self._publish(number, _with_saga(turn, saga))
+
+    def _publish(self, number: int, turn: SagaView) -> None:
+        self.topic.put(f"turn/{number}", turn.shown(with_errors=self.with_errors))
 
     async def _read_words(self) -> None:
         """Collect the words of each answer. Without Redis, pages show an answer when its turn has ended."""
@@ -235,6 +186,45 @@ class SessionTopicProducer:
                     self.topic.put(f"words/{saga}", words[saga])
             # ``tail`` ends only if Redis becomes unavailable. The next round reads the feed from its beginning.
             await asyncio.sleep(FEED_RETRY)
+
+
+async def read_turn_view(client: Client, session: str, number: int, request: TurnRequest | None) -> SagaView | None:
+    """Read a turn's message and answer; None if they are not stored. A turn that may be running needs its request."""
+    store = conversations_of(client)
+    turn_id = turn_id_of(session, number)
+    stored = await store.read_turn(session, number)
+    # A run may finish without a saga, although one has just taken its turn over. The saga's answer then counts.
+    if request and (stored is None or (not stored.saga_id and await describe_workflow(client, turn_id))):
+        message = await store.read_message(request.message.id)
+        return _unanswered(turn_id, request.message, message.text if message else "", request.saga_id)
+    if stored is None:
+        return None
+    view = _unanswered(turn_id, stored.message, stored.text, stored.saga_id or "")
+    view = view.model_copy(update={"running": False, "ended": stored.ended})
+    return view.with_answer(stored.result) if stored.result else view
+
+
+def _unanswered(turn_id: str, message: MessageRef, text: str, saga_id: str) -> SagaView:
+    return SagaView(
+        id=turn_id,
+        state=SagaState.OPEN,
+        running=True,
+        transaction=saga_id,
+        said=text,
+        withdrawn=message.edit and message.edit.withdrawn,
+        by=message.sender.user,
+    )
+
+
+def _with_saga(turn: SagaView, saga: SagaView | None) -> SagaView:
+    """Combine a turn's message and answer with the current state of its saga, if that exists."""
+    if saga is None:
+        return turn.model_copy(update={"transaction": ""})
+    of_turn = {"id", "transaction", "said", "withdrawn", "by"}
+    # Otherwise the saga or its session was terminated, and only the saga can tell how the turn ends.
+    if turn.running or turn.text:
+        of_turn |= {"running", "ended", "text", "answer", "ending", "usage"}
+    return saga.model_copy(update={name: getattr(turn, name) for name in of_turn})
 
 
 # Users' conversations, for the page and AG-UI.
@@ -250,7 +240,7 @@ async def find(call: RequestContext, name: str, permission: Permission, *, must_
         NotFound: It is the id of a conversation outside the user's scope, or of none although it ``must_exist``.
     """
     session = NAME.validate_python(name)
-    owner = await ownership_of_session(call.site.client, session)
+    owner = await ownership_of_conversation(call.site.client, session)
     # Another user's id is refused even if it is unused: the response must not reveal which conversations they have.
     has_owner_suffix = re.search(r"\.[0-9a-f]{24}$", session) is not None
     is_foreign_id = has_owner_suffix and not session.endswith(_suffix(call.user))
@@ -261,7 +251,7 @@ async def find(call: RequestContext, name: str, permission: Permission, *, must_
         stem = name if len(name) <= _LONGEST_NAME else _digest(name)
         session = stem + _suffix(call.user)
         # A conversation without a message has no workflow yet, and will be this user's.
-        owner = await ownership_of_session(call.site.client, session) or Ownership.of(call.user.principal)
+        owner = await ownership_of_conversation(call.site.client, session) or Ownership.of(call.user.principal)
     call.user.check(permission, owner, f"conversation {name!r}")
     return session
 

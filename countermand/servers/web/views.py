@@ -1,16 +1,18 @@
 """What pages show of a saga: its steps, each with its undo, its money and the reason it was allowed."""
 
-import re
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from datetime import datetime
 from functools import reduce
+from typing import Self
 
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 from pydantic import BaseModel, Field, JsonValue
 from temporalio.client import Client
 
+from countermand.agents.chat.session_state import parse_turn_id, turn_id_of
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.messages import WithdrawnTurns
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.steps import RecordedStep, recorded_steps
@@ -95,14 +97,14 @@ class SagaView(FrozenModel):
     id: str
     state: SagaState | None
     running: bool
-    cause: RollbackCause | None
-    cancelled: bool
-    steps: tuple[StepView, ...]
-    residuals: tuple[Residual, ...]
-    started: datetime | None
-    ended: datetime | None
+    cause: RollbackCause | None = None
+    cancelled: bool = False
+    steps: tuple[StepView, ...] = ()
+    residuals: tuple[Residual, ...] = ()
+    started: datetime | None = None
+    ended: datetime | None = None
     summary: str = ""
-    transaction: str = Field(default="", description="The id of the turn's saga, if that can span several turns.")
+    transaction: str = Field(default="", description="The id of the turn's saga, if it has one. Turns may share it.")
     said: str = ""
     withdrawn: WithdrawnTurns | None = None
     by: str | None = None
@@ -110,6 +112,18 @@ class SagaView(FrozenModel):
     answer: tuple[JsonValue, ...] = ()
     ending: str = ""
     usage: ModelUsage | None = None
+
+    def with_answer(self, result: TurnResult) -> Self:
+        """Return the view with a turn's result."""
+        return self.model_copy(
+            update={
+                "state": result.saga.state,
+                "text": result.text,
+                "answer": tuple(as_elements(result.text)),
+                "ending": result.ending,
+                "usage": total(result.usage),
+            }
+        )
 
     def shown(self, *, with_errors: bool) -> JsonObject:
         """Return the view as JSON values. Without ``with_errors``, as for customers, exception texts are removed."""
@@ -308,16 +322,15 @@ async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[Recor
 
 async def _earlier_sagas(client: Client, saga_id: str) -> list[str]:
     """Return the ids that the sagas of the last earlier turns would have, newest first; none outside a conversation."""
-    # ``<session>/t<n>`` is the saga of one turn. ``<session>/s<n>`` spans several, beginning with turn n.
-    found = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
+    found = parse_turn_id(saga_id)
     if found is None:
         return []
-    session, kind, turn = found.groups()
+    session, turn = found
     if not await ownership_of_session(client, session):
         # The id only looks like a turn's.
         return []
-    earlier_turns = range(int(turn) - 1, 0, -1)[:_EARLIER_TURNS]
-    return [f"{session}/{kind}{number}" for number in earlier_turns]
+    earlier_turns = range(turn - 1, 0, -1)[:_EARLIER_TURNS]
+    return [turn_id_of(session, number) for number in earlier_turns]
 
 
 # A model's Markdown as a tree of harmless elements. The page never parses markup, and loads no image.

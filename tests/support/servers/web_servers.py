@@ -17,6 +17,7 @@ from countermand.agents.chat.session_state import AcceptedTurn, SendMessageReque
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
+from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
@@ -111,8 +112,9 @@ async def site(
         feed = SessionFeed(redis)
         log = AuditLog.in_folder(tmp_path)
         stack.callback(log.close)
+        threads = stack.enter_context(closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)))
         config = temporal_local.config()
-        config["plugins"] = [PlansPlugin(SHARED, cache=ContextCache(redis), feed=feed, audit=log)]
+        config["plugins"] = [PlansPlugin(SHARED, cache=ContextCache(redis), feed=feed, audit=log, checkpointer=threads)]
         client = Client(**config)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(run_workers(client, task_queue=queue))

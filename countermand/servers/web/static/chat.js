@@ -1,4 +1,4 @@
-// A conversation. Each message is a saga, whose steps appear as they run and as they are undone.
+// A conversation. A message that changes something has a saga, whose steps appear as they run and as they are undone.
 
 import { data } from "./api.js";
 import { act, app, go, may, newId } from "./app.js";
@@ -127,7 +127,7 @@ function turnView(saga, words, next, session) {
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
       h("p", { class: "answer" }, "Since then, the rollback has finished."),
-    session && !continued && isRevocable(saga) && revokeButton("Revoke …", { id: saga.transaction || saga.id }, "again"),
+    session && !continued && isRevocable(saga) && revokeButton("Revoke …", { id: saga.transaction }, "again"),
     session &&
       saga.text &&
       !next &&
@@ -152,7 +152,7 @@ function sagaCard(saga) {
       null,
       badge(stateOf(saga)),
       h("span", { class: "soft" }, summary(saga)),
-      h("a", { href: `/sagas/${saga.transaction || saga.id}` }, "Details"),
+      h("a", { href: `/sagas/${saga.transaction}` }, "Details"),
     ),
     track(saga),
     saga.state === "compensating" &&

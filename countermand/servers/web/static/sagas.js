@@ -66,7 +66,7 @@ function remains(shown) {
 }
 
 function links(shown) {
-  const chat = shown.id.match(/^([^/]+)\/[ts]\d+$/);
+  const chat = shown.id.match(/^([^/]+)\/t\d+$/);
   return [
     chat && [" · ", h("a", { href: `/chat/${chat[1]}` }, "Conversation")],
     app.me.temporal && [
@@ -78,7 +78,7 @@ function links(shown) {
 
 function actions(shown) {
   if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
-  return isRevocable(shown) && h("div", { class: "controls" }, revokeButton("Revoke this order …", { id: shown.transaction || shown.id }));
+  return isRevocable(shown) && h("div", { class: "controls" }, revokeButton("Revoke this order …", { id: shown.id }));
 }
 
 /** Stops a running saga. */

@@ -12,6 +12,8 @@ from countermand.agents.batch.client import BatchConflict, start
 from countermand.agents.batch.lines import BatchLine, split_into_pages, store_pages
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import SessionClosed
+from countermand.agents.chat.store import conversations_of
+from countermand.runtime.restored_conversations import close_conversations
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.steps import RecordedStep
@@ -128,6 +130,24 @@ async def test_a_revocation_job_does_not_continue(env: DemoEnv) -> None:
     assert held.stopped == (job.id,)
 
 
+async def test_a_conversation_that_differs_between_the_backups_is_closed(env: DemoEnv) -> None:
+    store = conversations_of(env.client)
+    same, ahead, behind = env.chat(), env.chat(), env.chat()
+    async with build_worker(env.client, task_queue=env.task_queue):
+        for conversation in same, ahead, behind:
+            await conversation.say("hello")
+    turn = await store.read_turn(ahead.chat.session, 1)
+    assert turn is not None
+    await store.write_turn(ahead.chat.session, 2, turn)
+    store.checkpointer.delete_thread(behind.chat.session)
+    await hold_everything(env.client)
+
+    assert await close_conversations(env.client, store) == {ahead.chat.session, behind.chat.session}
+
+    with pytest.raises(SessionClosed):
+        await ahead.say("hello again")
+
+
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
     lines = [BatchLine(number=1, id="a", text="hello")]
@@ -168,7 +188,7 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     held, again = await hold_everything(client), await hold_everything(client)
 
     assert {*held.sagas} == {*again.sagas} == {revoked, lost, healing.id, turn, unbegun}
-    assert {*held.stopped} == {busy.chat.session, f"{busy.chat.session}/m1", "batch/b"}
+    assert {*held.stopped} == {busy.chat.session, "batch/b"}
     listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
     assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
     async with build_worker(client, task_queue=env.task_queue):

@@ -18,7 +18,6 @@ from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.options.http_server import listen, serve_app, url_of
-from countermand.runtime.worker import plugin_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.mcp import http_config
 from countermand.servers.mcp_sessions import TOOL_RULES, TemporalSessionReader
@@ -178,15 +177,12 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
     }
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(RedisConnection(page_valkey.url, PATIENT))
-        conversations = plugin_of(shop.served.client).conversations
-        server = create_server(
-            TemporalSessionReader(shop.served.client, conversations), ContextCache(redis), SessionFeed(redis)
-        )
+        server = create_server(TemporalSessionReader(shop.served.client), ContextCache(redis), SessionFeed(redis))
         assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
         listener = stack.enter_context(listen())
         config = http_config(server, shop.served.site.access, TOOL_RULES)
         await stack.enter_async_context(serve_app(config, listener))
-        await until(TemporalSessionReader(shop.served.client, conversations, tenant=shop.tenant).list_sessions)
+        await until(TemporalSessionReader(shop.served.client, tenant=shop.tenant).list_sessions)
 
         async def readers(request: JsonObject, text: str) -> set[str]:
             url = f"{url_of(listener)}/mcp"

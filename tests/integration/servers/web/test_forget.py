@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from countermand import SagaState, TenantScope
+from countermand import Principal, SagaState, TenantScope
 from countermand.agents.batch.lines import load_lines
 from countermand.agents.batch.snapshot import handle_of
+from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.session_state import SendMessageRequest, TurnState
+from countermand.agents.chat.store import messages_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SqlCheckpointer
@@ -40,7 +42,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     client = shop.served.client
     bobs = await shop.say("order", "hello", "customer-other")
     chat = replace(shop.served.site.template, session=shop.tenant, tenant=shop.tenant)
-    file = await chat.attach("address.txt", b"Ada lives in London")
+    file = file_block("address.txt", b"Ada lives in London")
     await chat.result(await chat.say(SendMessageRequest(turn_id="1", text="hello", by="ada", attachments=(file,))))
     quote = await shop.say("order", shop.served.order())
     order = await shop.say("order", "yes", wait=False)
@@ -64,11 +66,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
         return (await client.get_workflow_handle(session).query(ChatSession.status)).turns[-1].state is TurnState.ENDED
 
     async def deleted() -> bool:
-        return not [
-            name
-            for name in (session, quote, order, completion, *file.workflow_ids(shop.tenant))
-            if await describe_workflow(client, name)
-        ]
+        return not [name for name in (session, quote, order, completion) if await describe_workflow(client, name)]
 
     async with RedisConnection(page_valkey.url, PATIENT) as redis:
         with (
@@ -91,10 +89,11 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
 
             assert erased == ErasureReport(conversations=2, batches=0, sagas=3)
             assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
+            assert messages_of(Principal(user="ada", tenant=shop.tenant), threads) == set()
         assert await redis.redis.keys(f"*{session}*") == []
     assert data_key not in database_files(tmp_path)
     await until(deleted)
-    assert await describe_workflow(client, bobs)
+    assert await describe_workflow(client, bobs.partition("/")[0])
     with read_log(tmp_path / LOG_FILE) as log:
         assert log.leaves_of(order)
         assert verify(log, read_keyring(tmp_path / KEYRING_FILE)).findings == ()

@@ -60,5 +60,5 @@ async def test_an_open_order_is_approved_and_stopped(
 
         assert (await desk.post("/api/stop", {"saga": turn})).is_success
 
-    ended = await client.get_workflow_handle_for(GraphTurn.run, turn.replace("/t2", "/s1")).result()
+    ended = await client.get_workflow_handle_for(GraphTurn.run, turn.replace("/t2", "/t1")).result()
     assert (ended.saga.state, len(ended.saga.steps)) == (SagaState.COMPENSATED, 2)

@@ -35,7 +35,6 @@ from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.operations import NotRevocable
-from countermand.runtime.worker import plugin_of
 from countermand.saga import SagaNotFound
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.history.runs import all_steps
@@ -141,7 +140,7 @@ async def agency(tmp_path_factory: pytest.TempPathFactory, page_valkey: RedisSer
         url = await stack.enter_async_context(serve(site))
         http = await stack.enter_async_context(httpx2.AsyncClient(base_url=url, timeout=120))
 
-        reader = TemporalSessionReader(client, plugin_of(client).conversations)
+        reader = TemporalSessionReader(client)
         mcp = http_config(create_server(reader, ContextCache(redis), site.feed), access, TOOL_RULES)
         listener = stack.enter_context(listen())
         await stack.enter_async_context(serve_app(mcp, listener))

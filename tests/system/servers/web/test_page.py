@@ -172,6 +172,28 @@ async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -
     assert await served.world.active_effects() == []
 
 
+async def test_only_turns_with_a_saga_link_to_one(page: Page, served: Served, tmp_path: Path) -> None:
+    await page.goto("/")
+    for number, text in enumerate(("hello", served.order(), "yes", served.order()), start=1):
+        await page.get_by_label("Your message").fill(text)
+        await page.keyboard.press("Enter")
+        await expect(page.get_by_role("button", name="Edit")).to_have_count(number)
+    await served.world.fault("payments.authorize", "slow", delay_s=8)
+    await page.get_by_role("button", name="Yes, place it").click()
+    await expect(page.locator(".saga")).to_have_count(2)
+    await page.get_by_role("button", name="Stop and undo").click()
+    await expect(page.get_by_role("button", name="Edit")).to_have_count(5)
+
+    await page.reload()
+
+    await expect(page.locator(".answer")).to_have_count(5)
+    await expect(page.locator(".saga .badge")).to_have_text(["Committed", "Rolled back"])
+    await expect(page.get_by_role("link", name="Details")).to_have_count(2)
+    await page.screenshot(path=tmp_path / "chat.png", full_page=True)
+    await page.get_by_role("link", name="Details").last.click()
+    await expect(page.locator(".head .badge")).to_have_text("Rolled back")
+
+
 async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
     await served.world.fault("dns.register", "slow", delay_s=8)
     ticket = await served.say(served.order())

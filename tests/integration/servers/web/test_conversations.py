@@ -1,0 +1,176 @@
+"""Turns without a saga, and conversations without a workflow."""
+
+import json
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
+from typing_extensions import override
+
+from countermand.agents.chat.client import ChatClient, SessionClosed
+from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
+from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
+from countermand.cache.connection import RedisConnection
+from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.cache.values import PutFactRequest, SessionFact
+from countermand.runtime.erasure import ErasureRefused, forget
+from countermand.saga.audit.log import SALTS_FILE, SaltStore
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.recovery.stuck import why_stuck
+from countermand.servers.mcp_sessions import TemporalSessionReader
+from countermand.servers.web.live_topics import TopicState
+from countermand.servers.web.sessions import SessionTopicProducer
+from countermand.servers.web.views import SagaView
+from countermand.testing.servers import until
+from tests.support.deleted_histories import delete_history
+from tests.support.servers.callers import bearer
+from tests.support.servers.redis_servers import PATIENT, RedisServer
+from tests.support.servers.web_shop import Shop
+
+
+def chat_of(shop: Shop) -> ChatClient:
+    return replace(shop.served.site.template, session=shop.tenant, tenant=shop.tenant)
+
+
+@pytest.fixture
+async def idle(shop: Shop) -> ChatClient:
+    """A conversation that has become idle after a greeting, and that Temporal has deleted."""
+    chat = chat_of(shop)
+    start = SessionInput(
+        task_queue=chat.task_queue,
+        graph=chat.graph,
+        model=chat.model,
+        tenant=chat.tenant,
+        user="ada",
+        idle_after=timedelta(seconds=1),
+    )
+    await start_session(chat.client, chat.session, start)
+    await shop.say(chat.session, "hello")
+    await delete_when_idle(chat)
+    return chat
+
+
+async def delete_when_idle(chat: ChatClient) -> None:
+    await chat.client.get_workflow_handle(chat.session).result()
+    await delete_history(chat.client, chat.session)
+
+
+async def turns_on_page(shop: Shop, session: str) -> AsyncGenerator[SagaView]:
+    topic = {"topic": f"session:{session}"}
+    async with shop.http.stream("GET", "/api/live", params=topic, headers=bearer("customer-own")) as answer:
+        async for line in answer.aiter_lines():
+            if line.startswith("data: "):
+                event = json.loads(line.removeprefix("data: "))
+                assert not (event["key"] in {"problem", "closed"} and event["value"]), event
+                if event["key"].startswith("turn/"):
+                    yield SagaView.model_validate(event["value"])
+
+
+async def next_ended(turns: AsyncGenerator[SagaView]) -> SagaView:
+    return await anext(turn async for turn in turns if not turn.running)
+
+
+async def test_a_page_shows_an_idle_conversation_and_follows_its_next_runs(shop: Shop, idle: ChatClient) -> None:
+    assert not await shop.sees("customer-other", f"session:{idle.session}", "")
+    async with aclosing(turns_on_page(shop, idle.session)) as turns:
+        greeting = await anext(turns)
+        assert (greeting.said, greeting.ending, greeting.transaction) == ("hello", "no_effect", "")
+        assert await describe_workflow(idle.client, idle.session) is None
+
+        for text in "hello again", "hi":
+            await shop.say(idle.session, text)
+            assert (await next_ended(turns)).said == text
+            await idle.client.get_workflow_handle(idle.session).result()
+
+
+async def test_a_turn_that_no_worker_takes_is_reported_and_can_be_stopped(shop: Shop) -> None:
+    chat = chat_of(shop)
+    chat = replace(chat, graph=chat.graph.model_copy(update={"run_queue": "unserved"}))
+    ticket = await chat.say(SendMessageRequest(text="hello", by="ada"))
+
+    async def is_reported() -> bool:
+        stuck = await why_stuck(chat.client, chat.session, timedelta())
+        return stuck is not None and "no worker on unserved has taken its message" in stuck.line
+
+    await until(is_reported)
+    await until(lambda: shop.sees("customer-own", "conversations", "hello"))
+    async with aclosing(turns_on_page(shop, chat.session)) as turns:
+        waiting = await anext(turns)
+        assert (waiting.said, waiting.running, waiting.transaction) == ("hello", True, "")
+        for caller in "customer-other", "operator-foreign":
+            assert (await shop.post("/api/stop", {"saga": ticket.saga_id}, caller)).status_code == 404
+        assert await describe_workflow(chat.client, ticket.saga_id) is None
+
+        assert (await shop.post("/api/stop", {"saga": ticket.saga_id})).is_success
+
+        assert (await next_ended(turns)).cancelled
+
+
+class NoQueries(Interceptor):
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        class Outbound(OutboundInterceptor):
+            @override
+            async def query_workflow(self, input: QueryWorkflowInput) -> Any:
+                raise AssertionError(f"{input.id} was queried")
+
+        return Outbound(next)
+
+
+async def test_a_page_catches_up_without_asking_a_worker(shop: Shop) -> None:
+    chat = chat_of(shop)
+    for text in "hello", shop.served.order():
+        await chat.result(await chat.say(SendMessageRequest(text=text, by="ada", confirmed=True)))
+    await chat.client.get_workflow_handle(chat.session).signal(ChatSession.close)
+    config = chat.client.config()
+    config["interceptors"] = [NoQueries()]
+    topic = TopicState("session")
+
+    await SessionTopicProducer(Client(**config), shop.served.site.feed, chat.session, topic, with_errors=True).run()
+
+    shown = {update.key: json.loads(update.value) for update in topic.since(0)}
+    assert (shown["turn/1"]["ending"], shown["turn/2"]["ending"], shown["closed"]) == ("no_effect", "committed", True)
+    assert shown["turn/2"]["steps"]
+
+
+async def test_an_idle_conversation_has_its_context_and_facts(idle: ChatClient) -> None:
+    own, foreign = TemporalSessionReader(idle.client, tenant=idle.tenant), TemporalSessionReader(idle.client)
+    put = PutFactRequest(name="city", value="Bonn", expected_version=0)
+    fact = SessionFact(name="city", value="Bonn", version=1)
+
+    assert await own.put_fact(idle.session, put) == fact
+    await delete_when_idle(idle)
+
+    facts = await own.facts(idle.session)
+    assert facts is not None
+    assert (facts.version, facts.facts) == (1, (fact,))
+    assert "hello" in str(await own.context(idle.session))
+    assert (await foreign.context(idle.session), await foreign.put_fact(idle.session, put)) == (None, None)
+    assert await describe_workflow(idle.client, idle.session) is None
+
+
+async def test_an_idle_conversation_is_closed_and_erased(
+    idle: ChatClient, page_valkey: RedisServer, tmp_path: Path
+) -> None:
+    with (
+        closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+        closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+    ):
+        async with RedisConnection("redis://127.0.0.1:1") as unavailable:
+            with pytest.raises(ErasureRefused, match="Redis"):
+                await forget(idle.client, unavailable, salts, threads, user="ada", tenant=idle.tenant)
+        with pytest.raises(SessionClosed):
+            await idle.say(SendMessageRequest(text="hello again", by="ada"))
+        assert salts.find(f"{idle.session}/t1")
+
+        async with RedisConnection(page_valkey.url, PATIENT) as redis:
+            await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
+
+        assert not salts.find(f"{idle.session}/t1")
+        assert [*threads.list(None)] == []
+    assert not await reopen_session(idle.client, idle.session)
