@@ -23,6 +23,7 @@ from functools import partial
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
+from langgraph.constants import END
 from langgraph.errors import GraphDrained
 from langgraph.types import Interrupt
 
@@ -92,6 +93,7 @@ class WrappedGraphRun:
         # Calls are found by their run's name, so all runs of a turn share one. ``SagaResolver`` renames a resumed run.
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = TrackedGraphRun((), name, resumable=bool(served or own_thread))
+        self._root.is_entrypoint = start.graph.output_channels == END
         self._taint_store = TaintStore(self._thread, transaction, self._root) if self._thread else None
         transaction.save_reads = self._taint_store.save if self._taint_store else None
 

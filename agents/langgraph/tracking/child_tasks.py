@@ -36,10 +36,12 @@ found. Its first new ``@task`` then gets a wrong number, and a later resume is s
 
 import threading
 import zlib
+from collections import defaultdict
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
+from uuid import UUID
 
 from langchain_core.messages import BaseMessage
 
@@ -97,6 +99,8 @@ class _ParentTaskAttempt:
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
         live: The children that the attempt has reached, and that have not failed.
         paused: The children that have raised an interrupt.
+        started_by: By the id of a LangChain run, the children that its code has started.
+        may_be_retried: The children whose interrupt the task may have caught: see ``runnable_interrupted``.
         failed: The children that have failed.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
@@ -107,6 +111,8 @@ class _ParentTaskAttempt:
     number: int
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     paused: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
+    started_by: defaultdict[UUID | None, set[ChildTaskId]] = field(default_factory=lambda: defaultdict(set))
+    may_be_retried: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
@@ -254,6 +260,7 @@ class ChildTaskNumbering:
             self._leave_from(child)
         attempt = self._attempt
         self._call_log.task_finished(attempt.task.position, attempt.live.copy())
+        self._call_log.unfinished.leave_children(attempt.task.position, self._paused_and_redone().__contains__)
 
         has_found_counters = bool(first_unreached)
         if self._task_id in self._call_log.misnumbered and not has_found_counters:
@@ -263,6 +270,13 @@ class ChildTaskNumbering:
             # In a retry, LangGraph resumes the last run of a subgraph with a memory, and drops the new input.
             self._stop("was retried, and its subgraph has run no node: run that subgraph in a node without a retry")
 
+    def _paused_and_redone(self) -> set[ChildTaskId]:
+        """The paused children whose work an equal child has finished. A task that returns no longer waits for them."""
+        with self._lock:
+            started = self._attempt.live & self._starts.keys()
+            paused = started & self._attempt.paused
+            return {child for child in paused if self._repeated_by(self._starts[child], child.kind, started - paused)}
+
     def set_failed(self, child: ChildTaskId) -> None:
         """Record that a child has failed, so that its repeat begins a new series."""
         with self._lock:
@@ -270,14 +284,25 @@ class ChildTaskNumbering:
             self._attempt.failed.add(child)
             self._attempt.unrepeated.add(child)
 
-    def set_paused(self, child: ChildTaskId) -> None:
-        """Record that a child has raised an interrupt."""
+    def set_paused(self, child: ChildTaskId, *, may_be_retried: bool) -> None:
+        """Record that a child has raised an interrupt. If it ``may_be_retried``, an equal child takes its place."""
         with self._lock:
             self._attempt.paused.add(child)
+            if may_be_retried:
+                self._attempt.may_be_retried.add(child)
             key = self._key_of(child)
             if recorded := self._call_log.requests.get(key):
                 # It has no result that another child could get, so its input may differ when the task is resumed.
                 self._call_log.requests[key] = recorded._replace(input="")
+
+    def runnable_interrupted(self, run_id: UUID) -> None:
+        """Record that an interrupt has ended a runnable within the task, so that its paused children may be retried.
+
+        A paused ``@task`` alone shows no such thing. Its interrupt waits in its future, while its caller goes on and
+        may start an equal sibling.
+        """
+        with self._lock:
+            self._attempt.may_be_retried |= self._attempt.started_by[run_id]
 
     def subgraph_started(self, number: int, *, has_memory: bool) -> None:
         """Record the first task of a subgraph, and fail the transaction if we have cut it off from its memory.
@@ -326,7 +351,7 @@ class ChildTaskNumbering:
             if drawn.kind == "task" and drawn.number == self._call_log.misnumbered.get(self._task_id):
                 # Another ``@task``'s result is stored under this number.
                 self._attempt.unrepeated.add(_UNSEEN_TASK)
-            for paused in self._repeated_by(start, drawn.kind, self._attempt.paused):
+            for paused in self._repeated_by(start, drawn.kind, self._attempt.paused & self._attempt.may_be_retried):
                 # The code has caught the interrupt and tries the child again, as ``with_retry()`` does by default.
                 self._abandon_paused(paused)
 
@@ -353,15 +378,16 @@ class ChildTaskNumbering:
 
         # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
+        attempt.started_by[running_runnable()].add(child)
         self._reach(child)
 
     def _repeated_by(self, start: ChildTaskStart, kind: ChildKind, earlier: set[ChildTaskId]) -> list[ChildTaskId]:
         """The ``earlier`` children that a new one repeats: they had its kind, name and input, or we don't know."""
-        candidates = [child for child in earlier if child.kind == kind]
-        if not candidates:
-            return []
-        request = start.request()
-        return [child for child in candidates if child not in self._starts or self._starts[child].request() == request]
+        return [
+            child
+            for child in earlier
+            if child.kind == kind and self._starts.get(child, start).request() == start.request()
+        ]
 
     def _is_for_another(self, drawn: ChildTaskId, start: ChildTaskStart) -> bool:
         """Whether the drawn number has the stored result of another child, such as a fallback that is no longer needed.

@@ -48,6 +48,7 @@ class TrackedGraphRun:
         name: The graph's name in positions, which stays the same when the graph is run again.
         path: The names of the nodes and tools that lead to it.
         resumable: Whether its tasks can be interrupted.
+        is_entrypoint: Whether it is the outermost graph, and an ``@entrypoint``.
         interrupted: Whether a task raised an interrupt, or a breakpoint was reached.
         stopped: Whether the graph has ended at that interrupt.
         interrupts: The interrupts with which it has ended.
@@ -62,6 +63,7 @@ class TrackedGraphRun:
     name: str
     path: tuple[str, ...] = ()
     resumable: bool = False
+    is_entrypoint: bool = False
     interrupted: bool = False
     stopped: bool = False
     interrupts: tuple[Interrupt, ...] = ()

@@ -46,7 +46,7 @@ class PauseTracker:
     def task_paused(self, task: AgentNode, pause: GraphInterrupt) -> None:
         """Record that an interrupt has ended a task."""
         self.tasks.append(task)
-        if is_breakpoint(pause) or any(map(_waits_for_call, pause.args[0])):
+        if is_breakpoint(pause) or any(map(waits_for_call, pause.args[0])):
             self._always_holds = True
             return
         for interrupt in pause.args[0]:
@@ -69,6 +69,11 @@ class PauseTracker:
     def positions(self) -> list[TaskPosition]:
         """The positions of the innermost paused tasks."""
         return [task.position for task in self._raised_by.values()]
+
+    @property
+    def were_all_caught(self) -> bool:
+        """Whether tasks have paused, but no node of the outermost graph has."""
+        return min((len(task.position) for task in self.tasks), default=0) > 1
 
     @property
     def may_name_breakpoint(self) -> bool:
@@ -115,7 +120,7 @@ class PauseTracker:
         return self._default
 
 
-def _waits_for_call(interrupt: Interrupt) -> bool:
+def waits_for_call(interrupt: Interrupt) -> bool:
     """Whether an interrupt is one of ours, or one of LangChain's human-in-the-loop middleware."""
     match interrupt.value:
         case {"action_requests": _, "review_configs": _} | {"countermand_approval": _}:

@@ -60,7 +60,7 @@ from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
-from countermand.agents.langgraph.tracking.pauses import PauseTracker
+from countermand.agents.langgraph.tracking.pauses import PauseTracker, waits_for_call
 from countermand.agents.langgraph.transaction.rollback_notices import unanswered_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
@@ -242,6 +242,8 @@ class TaskTracker(GraphCallbackHandler):
             attempt.graph.interrupted = True
             if failed_task:
                 self._record_pause(failed_task, error)
+            else:
+                attempt.children.runnable_interrupted(run_id)
             return
 
         # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
@@ -254,7 +256,9 @@ class TaskTracker(GraphCallbackHandler):
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if graph := self._graphs.get(event.run_id):
             graph.interrupted = True
-            graph.stopped = True
+            # LangGraph also reports the interrupts of ``@task``s that their caller has caught, and runs no further
+            # node. An entrypoint has none, so it has reached its end.
+            graph.stopped = not (graph.is_entrypoint and self.pauses.were_all_caught)
             graph.interrupts = tuple(event.interrupts)
 
     @override
@@ -274,16 +278,15 @@ class TaskTracker(GraphCallbackHandler):
         self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
         self._transaction.graph_tools.tool_started(name, metadata or {})
 
-        attempt = self._within[run_id]
-        if attempt and not attempt.task.messages:
+        if attempt := self._within[run_id]:
             # A resumed run may begin with this task, and the policy must still know what the thread has read.
-            attempt.task.messages = current_messages()
-        # A tool that another tool calls is not one of the calls in the model's message.
-        if attempt and parent_run_id not in self._tool_names:
-            self._assign_slot(attempt, name, kwargs.get("tool_call_id"), run_id)
-            if attempt.task.only_call and kwargs.get("tool_call_id") in unanswered_calls(attempt.task.messages):
-                # A reviewer may have changed the call's tool, which the task's input does not show.
-                attempt.task.only_call = name
+            attempt.task.messages = attempt.task.messages or current_messages()
+            # A tool that another tool calls is not one of the calls in the model's message.
+            if parent_run_id not in self._tool_names:
+                self._assign_slot(attempt, name, kwargs.get("tool_call_id"), run_id)
+                if attempt.task.only_call and kwargs.get("tool_call_id") in unanswered_calls(attempt.task.messages):
+                    # A reviewer may have changed the call's tool, which the task's input does not show.
+                    attempt.task.only_call = name
 
         if DECLARED not in (metadata or {}):
             self._innermost_scope().record_undeclared(name)
@@ -311,6 +314,8 @@ class TaskTracker(GraphCallbackHandler):
         self._end_call(run_id, ParallelCallStatus.PAUSED if is_pause(error) else ParallelCallStatus.FAILED, error)
         if is_failure(error):
             self._record_failure(run_id)
+        elif attempt := self._within.get(run_id):
+            attempt.children.runnable_interrupted(run_id)
 
     @override
     def on_chat_model_start(
@@ -487,7 +492,7 @@ class TaskTracker(GraphCallbackHandler):
         node = metadata["langgraph_node"]
         step = metadata["langgraph_step"]
         outer = self._within[parent_id]
-        caller = outer if outer and is_called(metadata) else None
+        caller = outer if is_called(metadata) else None
         if caller:
             # A ``@task`` has no graph of its own, and belongs to that of its caller.
             graph = caller.graph
@@ -611,7 +616,8 @@ class TaskTracker(GraphCallbackHandler):
             if is_failure(error):
                 outer.children.set_failed(child)
             if is_interrupted:
-                outer.children.set_paused(child)
+                # A subgraph raises its interrupt in the code that runs it.
+                outer.children.set_paused(child, may_be_retried=True)
         if error is None:
             self._call_log.graph_returned(graph.parent, graph.name)
             self._handoffs.graph_returned(graph)
@@ -621,7 +627,7 @@ class TaskTracker(GraphCallbackHandler):
         # An interrupted subgraph has not ended, since it is resumed with the run. But a graph with its own thread
         # returns at its interrupt, and the outer graph continues without it. So that counts as a failure.
         is_left_paused = graph.stopped and has_own_thread
-        if is_left_paused or not is_interrupted:
+        if not is_interrupted:
             self.completion.graph_ended(graph, failed=is_left_paused or is_failure(error))
 
     def _read_messages(self, graph: TrackedGraphRun, state: object, step: int) -> None:
@@ -696,7 +702,10 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
         if caller := self._caller_of(attempt):
-            caller.children.set_paused(cast("ChildTaskId", position[-1].child))
+            # An approval raises where the plain code does not. The caller's own ``except`` may take that for an error,
+            # which no callback shows, and its retry must not double an effect.
+            is_for_call = any(map(waits_for_call, interrupt.args[0]))
+            caller.children.set_paused(cast("ChildTaskId", position[-1].child), may_be_retried=is_for_call)
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
         # A graph with a thread of its own returns at its interrupt, and the run goes on.

@@ -1,10 +1,11 @@
 # LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportUnknownVariableType=false
 """The ``@task``s and subgraphs of code that runs again, where a program does not do the same each time.
 
 The generated programs always do, and cover the rest.
 """
 
+from concurrent.futures import wait
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -12,11 +13,13 @@ from typing import Any
 import pytest
 from langchain_core.messages import HumanMessage
 from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.func import task
+from langgraph.errors import GraphInterrupt
+from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused, compensable
+from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused, compensable, irreversible
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 YES: Any = Command(resume="yes")
@@ -257,6 +260,90 @@ def test_a_retry_of_an_interrupt_repeats_no_effect(sagas: Countermand, desk: Des
         result = graph.invoke(Command(resume={each.id: "yes" for each in asked}), THREAD)
 
     assert (desk.made, desk.booked) == (["seat", "room"], ["room", "seat"])
+
+
+def answer_all(sagas: Countermand, code: Any, answer: object = "yes") -> object:
+    """Run code as an entrypoint, answer its questions, and return the state of its saga."""
+    plain: Any = entrypoint(checkpointer=InMemorySaver())(lambda _: {"result": code()})
+    graph = sagas.wrap(plain, on_interrupt="hold")
+    result = graph.invoke(GO, THREAD)
+    while asked := result.get("__interrupt__"):
+        result = graph.invoke(Command(resume={each.id: answer for each in asked}), THREAD)
+    report = sagas.report(result)
+    return report and report.state
+
+
+def trip_task(desk: Desk) -> Any:
+    """A ``@task`` that asks between two bookings."""
+    return task(name="trip")(lambda _: [desk.book("seat"), interrupt("a room too?"), desk.book("room")])
+
+
+def test_a_task_that_starts_after_an_equal_one_has_paused_is_no_retry(sagas: Countermand, desk: Desk) -> None:
+    trip = trip_task(desk)
+
+    def two_trips() -> object:
+        first = trip("Rome")
+        wait([first])
+        second = trip("Rome")
+        return [first.result(), second.result()]
+
+    assert (answer_all(sagas, two_trips), desk.booked) == ("committed", ["room", "room", "seat", "seat"])
+
+
+@pytest.mark.parametrize("as_runnable", [RunnableLambda, tool])
+def test_with_retry_around_a_task_that_asks_commits_each_effect_once(
+    sagas: Countermand, desk: Desk, as_runnable: Any
+) -> None:
+    def travel(city: str) -> object:
+        """Book a trip."""
+        return trip_task(desk)(city).result()
+
+    retried = as_runnable(travel).with_retry(wait_exponential_jitter=False)
+
+    state = answer_all(sagas, lambda: retried.invoke("Rome"))
+
+    assert (state, desk.made, desk.booked) == ("committed", ["seat", "room"], ["room", "seat"])
+
+
+def test_code_that_catches_a_tasks_interrupt_and_calls_it_again_ends_as_in_plain_langgraph(
+    sagas: Countermand, desk: Desk
+) -> None:
+    trip = trip_task(desk)
+
+    def try_twice() -> object:
+        with suppress(GraphInterrupt):
+            return trip("Rome").result()
+        return trip("Rome").result()
+
+    assert (answer_all(sagas, try_twice), desk.booked) == ("committed", ["room", "seat", "seat"])
+
+
+def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
+    @irreversible(approval="always")
+    def pay(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    trip: Any = task(name="trip")(lambda _: [desk.book("seat"), pay("fare")])
+
+    def try_twice() -> object:
+        with suppress(Exception):
+            return trip("Rome").result()
+        return trip("Rome").result()
+
+    state = answer_all(sagas, try_twice, {"decisions": [{"type": "approve"}]})
+
+    assert (state, desk.made, desk.booked) == ("committed", ["seat", "fare"], ["fare", "seat"])
+
+
+def test_a_task_whose_interrupt_is_swallowed_is_not_committed_half_done(sagas: Countermand, desk: Desk) -> None:
+    def give_up() -> None:
+        with suppress(GraphInterrupt):
+            trip_task(desk)("Rome").result()
+
+    with pytest.raises(CountermandError):
+        answer_all(sagas, give_up)
+
+    assert (desk.made, desk.booked) == (["seat"], [])
 
 
 def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:
