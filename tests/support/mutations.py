@@ -283,6 +283,10 @@ ALL = {
     "orders whose preview ignores an objection": Mutation(
         _ORDERS, (Change("saga/revocation/preview.py", "undo_preview.objection or obstacle", "obstacle"),)
     ),
+    "chat without answer keys": Mutation(
+        "tests/integration/programs/test_repaired.py::test_a_late_copy_of_a_keyed_answer_or_message_answers_no_question",
+        (Change("agents/langgraph/threads/answer_keys.py", "return saved is not None and", "return False and"),),
+    ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",
         (

@@ -206,15 +206,17 @@ class RequestDeduplicator:
     ) -> list[str]:
         """Set ``resumed_by``, and return those of its names that would show this delivery to be a repeat."""
         names: list[str] = []
-        # The ids of a request's sagas begin with its name. A client may pass that request's key again with each
-        # answer, so such a key does not tell answers apart.
-        if request and not saga_ref.saga.startswith(request.name):
-            self.resumed_by.append(request.name)
-            names.append(request.name)
+        if request:
+            # The ids of a request's sagas begin with its name. A client may pass that request's key again with each
+            # answer, so such a key does not tell answers apart.
+            if not saga_ref.saga.startswith(request.name):
+                self.resumed_by.append(request.name)
+                names.append(request.name)
 
-        if request and await is_open(self._transaction, saga_ref):
-            # A copy of the message that began a turn must not answer a question within a turn.
-            names.append(_name_of_message(request))
+            # A copy of the message that began a turn must not answer a question within a turn, even before its saga.
+            transaction = self._transaction
+            if await is_open(transaction, saga_ref) or await transaction.saga(saga_ref.saga).progress() is None:
+                names.append(_name_of_message(request))
 
         if thread.checkpoint_id and self.undoes:
             # A duplicate would fork at that checkpoint and revoke the first saga, so also identify it by its content.

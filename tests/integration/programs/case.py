@@ -230,6 +230,8 @@ class User:
         second_reviewer: What another person answers to the same interrupts, while the user's answer is acted on.
         cancels_by: With ``TaskContext.cancel()``, or with a cancel scope as Starlette does.
         has_key: Each request has an idempotency key, and is delivered twice.
+        repeats_answers: Each answer has an idempotency key. Whenever a run has returned, its answer is delivered again
+            "at once", or the answers of earlier runs are delivered "later".
         keeps_open: The saga stays open for a second message, which commits it.
         sequel: What follows a commit: a second message, a run from an older checkpoint, or an edit of the message.
         on_fork: That of ``wrap``, as are ``rollback`` and ``approvals``.
@@ -245,6 +247,7 @@ class User:
     second_reviewer: Literal["nothing", "the same", "the opposite"] = "nothing"
     cancels_by: Literal["asyncio", "anyio"] = "asyncio"
     has_key: bool = False
+    repeats_answers: Literal["never", "at once", "later"] = "never"
     keeps_open: bool = False
     sequel: Literal["nothing", "message", "replay", "edit"] = "nothing"
     on_fork: Literal["tell", "undo"] = "tell"

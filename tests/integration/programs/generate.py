@@ -114,8 +114,12 @@ def generate_chat(seed: int, *, has_faults: bool, rollback: RollbackMode = "on_r
         if not _fits(case.program, listener) or (has_faults and keeps_state):
             continue
         case = _as_chat(case if has_faults else replace(case, faults=()), listener, draw)
-        if has_faults or plain_turns(case):
+        if has_faults:
+            # The copy of an answer may continue a run that has failed, and the judge follows only first deliveries.
             return case
+        if plain_turns(case):
+            repeats = draw.choice(("never", "never", "at once", "later"))
+            return replace(case, user=replace(case.user, repeats_answers=repeats))
 
 
 def _fits(program: Part, listener: Listener) -> bool:

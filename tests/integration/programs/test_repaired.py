@@ -302,3 +302,13 @@ def test_a_case_is_shrunk_to_what_makes_it_fail() -> None:
     smallest, _ = shrink(case, Verdict(Outcome.FALSE_REPORT), fails_with_a_mail_in_a_task)
 
     assert str(smallest) == "1: graph\n    5: node\n        7: task\n            9: mail('item9')\nuser: plain"
+
+
+def test_a_late_copy_of_a_keyed_answer_or_message_answers_no_question(simulated: Countermand) -> None:
+    """The last turn has no key and asks before its first step, so it has no saga when the copies arrive."""
+    chat = Chat(Listener.NODE, (Message("m"), Message("m"), Message("m", resumes=False)), is_flat=True)
+    case = Case(graph(1, node(2, ask(3), call(4))), User(answers="bare", repeats_answers="later"), chat=chat)
+
+    verdict = judge(case, simulated)
+
+    assert verdict.outcome is Outcome.EQUALS_PLAIN, verdict

@@ -353,6 +353,7 @@ class InProcessUser:
         self._before_request: str | None = None
         self._last_questions: Sequence[Interrupt] = ()
         self._answered: list[object] = []
+        self._keyed_answers: list[tuple[object, dict[str, Any], Request | None]] = []
         self._earlier_receipts: set[str] = set()
         self._resumed_at: object = None
         self._has_failed = False
@@ -409,7 +410,7 @@ class InProcessUser:
             self._world.trace.append(
                 f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
             )
-            result, error = self._invoke_with_second_reviewer(given, config)
+            result, error = self._invoke_with_copies(given, config)
             if isinstance(error, IncompatibleRelease):
                 self._take_release_back()
                 result, error = self._process.invoke(given, config, self._attend_inbox)
@@ -469,6 +470,44 @@ class InProcessUser:
         """The report of the thread's last run."""
         thread: Any = self._thread
         return self._sagas.report(self._process.graph, thread) if self._sagas else None
+
+    def _invoke_with_copies(self, given: object, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
+        """Run the graph, and then deliver keyed answers again. Plain LangGraph has no keys, and gets no copies."""
+        repeats = self._case.user.repeats_answers
+        if repeats == "never" or self._sagas is None:
+            return self._invoke_with_second_reviewer(given, config)
+
+        earlier = [*self._keyed_answers]
+        if isinstance(given, Command):
+            config = config | {"configurable": config["configurable"] | {"idempotency_key": uuid.uuid4().hex}}
+            self._keyed_answers.append((given, config, None if self._answered else self._last_request))
+        result, error = self._invoke_with_second_reviewer(given, config)
+        if error is not None:
+            self._keyed_answers = earlier
+            return result, error
+        oldest_and_newest = earlier[:2] + earlier[2:][-2:]
+        for copy in oldest_and_newest if repeats == "later" else self._keyed_answers[len(earlier) :]:
+            self._deliver_copy(*copy)
+        return result, None
+
+    def _deliver_copy(self, answer: object, config: dict[str, Any], began: Request | None) -> None:
+        """The copy of an answer must have no effect, and leave the thread's questions open.
+
+        It may raise only if it ``began`` an earlier turn, whose result the thread no longer has (docs/limits.md).
+        """
+
+        def observe() -> object:
+            state = self._process.graph.get_state(self._thread)
+            return self._world.receipts, state.next, sorted(question.id for question in state.interrupts)
+
+        self._world.trace.append(f"    again, with its key: invoke({answer!r})")
+        before = observe()
+        _, error = self._process.invoke(answer, config)
+        if began and began is not self._last_request and "its result was not kept" in str(error):
+            error = None
+        if error is not None or observe() != before:
+            problem = f"raised {error!r}" if error else "counted again"
+            self._world.wrong_reviews.append(f"the copy of {answer!r} has {problem}")
 
     def _invoke_with_second_reviewer(self, given: Any, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
         """Run the graph. If the input is an answer, a second reviewer may send theirs once the run is under way."""

@@ -57,7 +57,7 @@ class World:
         correctable: Those of them after which a call of the same tool has succeeded.
         gave_up_work: Whether an error handler has begun other work than its node's.
         looked_up: The ids of the nodes whose lookup has failed.
-        wrong_reviews: How the requests of a second reviewer have ended, where they should have ended otherwise.
+        wrong_reviews: How a second reviewer's requests and the copies of answers have ended, where that is wrong.
         sagas: The ids of the sagas that have called the provider.
         cancel: Cancels the request that is under way.
         busy: How many calls are under way.
