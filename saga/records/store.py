@@ -155,7 +155,10 @@ class SagaRecordStore(ClosedSagaStore):
 
         closed = AuditReceipt.model_validate_json(rows[0].body).time
         if microseconds(closed) >= self._expiry_cutoff():
-            return f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and has no record: it had no effect, or was erased"
+            return (
+                f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and has no record: it had no effect, or was erased. "
+                "A chat turn that only answers has nothing but its entries in 'countermand audit show'"
+            )
         return (
             f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and records are kept for "
             f"{self._retention / timedelta(days=1):g} days (COUNTERMAND_RECORD_DAYS): look it up at its providers"

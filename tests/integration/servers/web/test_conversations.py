@@ -12,6 +12,7 @@ import pytest
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 from typing_extensions import override
 
+from countermand import SagaState
 from countermand.agents.chat.client import ChatClient, SessionClosed
 from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
@@ -21,15 +22,18 @@ from countermand.cache.values import PutFactRequest, SessionFact
 from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.log import SALTS_FILE, SaltStore
 from countermand.saga.history.runs import describe_workflow
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 from countermand.servers.mcp_sessions import TemporalSessionReader
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.sessions import SessionTopicProducer
 from countermand.servers.web.views import SagaView
 from countermand.testing.servers import until
+from tests.support.audit.audited_sagas import in_the_log
 from tests.support.deleted_histories import delete_history
 from tests.support.servers.callers import bearer
 from tests.support.servers.redis_servers import PATIENT, RedisServer
+from tests.support.servers.web_servers import Served
 from tests.support.servers.web_shop import Shop
 
 
@@ -111,6 +115,14 @@ async def test_a_turn_that_no_worker_takes_is_reported_and_can_be_stopped(shop: 
         assert (await next_ended(turns)).cancelled
 
 
+async def test_a_turn_without_a_saga_is_found_in_the_audit_log(shop: Shop, tmp_path: Path) -> None:
+    turn = await shop.say("talk", "hello")
+
+    with pytest.raises(SagaNotFound, match=r"chat turn that only answers .* 'countermand audit show'"):
+        await read_saga(shop.served.client, turn)
+    await in_the_log(tmp_path, turn, SagaState.COMMITTED)
+
+
 class NoQueries(Interceptor):
     @override
     def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
@@ -122,16 +134,16 @@ class NoQueries(Interceptor):
         return Outbound(next)
 
 
-async def test_a_page_catches_up_without_asking_a_worker(shop: Shop) -> None:
-    chat = chat_of(shop)
-    for text in "hello", shop.served.order():
+async def test_a_page_catches_up_without_asking_a_worker(served: Served) -> None:
+    chat = replace(served.site.template, session=served.site.template.task_queue)
+    for text in "hello", served.order():
         await chat.result(await chat.say(SendMessageRequest(text=text, by="ada", confirmed=True)))
     await chat.client.get_workflow_handle(chat.session).signal(ChatSession.close)
     config = chat.client.config()
     config["interceptors"] = [NoQueries()]
     topic = TopicState("session")
 
-    await SessionTopicProducer(Client(**config), shop.served.site.feed, chat.session, topic, with_errors=True).run()
+    await SessionTopicProducer(Client(**config), served.site.feed, chat.session, topic, with_errors=True).run()
 
     shown = {update.key: json.loads(update.value) for update in topic.since(0)}
     assert (shown["turn/1"]["ending"], shown["turn/2"]["ending"], shown["closed"]) == ("no_effect", "committed", True)
