@@ -11,6 +11,8 @@ there. Each of these values is a checkpoint too, so that it is encrypted, expire
 
 import asyncio
 from bisect import bisect_left
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -25,7 +27,8 @@ from countermand.agents.chat.session_state import SendMessageRequest, SessionInp
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import ContextRef, SessionContext
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.backoff import Backoff
+from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.types import JsonObject, Principal, StepContext
 from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
 from countermand.saga.storage.envelope import UndecodableValue
@@ -33,6 +36,7 @@ from countermand.saga.storage.envelope import UndecodableValue
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
 
+T = TypeVar("T")
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 STEP = "step"
@@ -40,6 +44,8 @@ TEXT = "text"
 """The kinds of events in a session's feed, the stream from which clients show the progress of a turn."""
 
 EXPIRED = "the conversation's state has expired, or was erased: start a new conversation"
+
+_FAILOVER_SECONDS = 30
 
 _NAMESPACE = "countermand_context"
 _CHANNEL = "context"
@@ -140,10 +146,10 @@ class ConversationStore(Interceptor):
     async def _put(self, thread: str, namespace: str, checkpoint_id: str, value: BaseModel | None) -> None:
         checkpoint = _as_checkpoint(checkpoint_id, value.model_dump_json().encode() if value else b"")
         at: RunnableConfig = {"configurable": {"thread_id": thread, "checkpoint_ns": namespace}}
-        await asyncio.to_thread(self.checkpointer.put, at, checkpoint, {}, checkpoint["channel_versions"])
+        await _despite_failover(lambda: self.checkpointer.put(at, checkpoint, {}, checkpoint["channel_versions"]))
 
     async def _get(self, thread: str, namespace: str, kind: type[ModelT]) -> ModelT | None:
-        stored = await asyncio.to_thread(self._load, {"thread_id": thread, "checkpoint_ns": namespace})
+        stored = await _despite_failover(lambda: self._load({"thread_id": thread, "checkpoint_ns": namespace}))
         return kind.model_validate_json(stored) if stored else None
 
     def _load(self, at: dict[str, str]) -> bytes | None:
@@ -179,6 +185,15 @@ def conversations_of(client: Client) -> ConversationStore:
         if isinstance(carrier, ConversationStore):
             return carrier
     raise CountermandError("this client can't read conversations: connect it with CountermandPlugin(checkpointer=...)")
+
+
+async def _despite_failover(request: Callable[[], T]) -> T:
+    """Make an idempotent request in a thread, and retry it during a short outage. Temporal retries no client's."""
+    for pause in Backoff(0.1, 2).seconds(total=_FAILOVER_SECONDS):
+        with suppress(AuditError):
+            return await asyncio.to_thread(request)
+        await asyncio.sleep(pause)
+    return await asyncio.to_thread(request)
 
 
 def _as_checkpoint(checkpoint_id: str, value: bytes) -> Checkpoint:

@@ -1,7 +1,8 @@
 """A shop whose tools have neither keys nor probes. Its provider's ledger is a file in the working folder.
 
 ``python shop_app.py N`` places N orders through each entry point at once. With ``undo`` in place of N, a customer
-orders twice, and undoes the last order; the program then prints its time.
+orders twice, and undoes the last order; the program then prints its time. With ``chats:N``, N customers each ask a
+question and then order, all at once.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from countermand import Call, Countermand, Principal, Selection, compensable
 from tests.support.own_graphs import Obedient
 
 AT_ONCE = 8
+QUESTION = "opening_hours:"
 
 
 def post(entry: str) -> str:
@@ -44,12 +46,18 @@ def charge(what: str) -> str:
     return post(f"charge {what}")
 
 
+@tool
+def opening_hours() -> str:
+    """Say when the shop is open."""
+    return "always"
+
+
 def request_for(order: str) -> str:
     return f"reserve:{order} charge:{order}"
 
 
 sagas = Countermand(name="shop")
-graph: Any = create_agent(Obedient(script=[]), [reserve, charge])  # pyright: ignore[reportUnknownVariableType]
+graph: Any = create_agent(Obedient(script=[]), [reserve, charge, opening_hours])  # pyright: ignore[reportUnknownVariableType]
 
 
 async def through_wrap(order: str, user: str | None = None) -> str:
@@ -93,5 +101,21 @@ async def undo_last_order() -> None:
     sys.stdout.write(str(time.time()))
 
 
+async def hold_chats(count: int) -> None:
+    served = sagas.serve(sagas.wrap(graph, reads=["opening_hours"]), name="desk")
+
+    async def visit(customer: str) -> str:
+        chat = sagas.chat(served, principal=Principal(user=customer))
+        return ",".join([(await chat.asay(text)).ending for text in (QUESTION, request_for(customer))])
+
+    sys.stdout.write(" ".join(await asyncio.gather(*(visit(f"chat-{number}") for number in range(count)))))
+
+
 if __name__ == "__main__":
-    asyncio.run(undo_last_order() if sys.argv[1] == "undo" else main(int(sys.argv[1])))
+    match sys.argv[1].split(":"):
+        case ["undo"]:
+            asyncio.run(undo_last_order())
+        case ["chats", chats]:
+            asyncio.run(hold_chats(int(chats)))
+        case _:
+            asyncio.run(main(int(sys.argv[1])))

@@ -56,6 +56,16 @@ async def test_orders_through_every_entry_point_commit_once_despite_a_failover(t
     assert audit.code == 0, audit
 
 
+async def test_concurrent_chats_each_place_their_order_once(tmp_path: Path, full: bool) -> None:
+    chats = 200 if full else 40
+    async with production_profile(tmp_path) as production:
+        endings = (await run_shop(production.commands, f"chats:{chats}")).split()
+
+    expected = {f"{tool} chat-{number}": 1 for tool in ("reserve", "charge") for number in range(chats)}
+    assert Counter(ledger_in(tmp_path)) == expected
+    assert Counter(endings) == {"no_effect,committed": chats}
+
+
 async def test_the_last_order_is_undone_although_the_clock_is_behind(tmp_path: Path) -> None:
     async with production_profile(tmp_path) as production:
         its_time = float(await run_shop(production.commands, "undo"))
