@@ -260,7 +260,6 @@ class ChildTaskNumbering:
             self._leave_from(child)
         attempt = self._attempt
         self._call_log.task_finished(attempt.task.position, attempt.live.copy())
-        self._call_log.unfinished.leave_children(attempt.task.position, self._paused_and_redone().__contains__)
 
         has_found_counters = bool(first_unreached)
         if self._task_id in self._call_log.misnumbered and not has_found_counters:
@@ -269,13 +268,6 @@ class ChildTaskNumbering:
         if attempt.may_be_skipped & attempt.live:
             # In a retry, LangGraph resumes the last run of a subgraph with a memory, and drops the new input.
             self._stop("was retried, and its subgraph has run no node: run that subgraph in a node without a retry")
-
-    def _paused_and_redone(self) -> set[ChildTaskId]:
-        """The paused children whose work an equal child has finished. A task that returns no longer waits for them."""
-        with self._lock:
-            started = self._attempt.live & self._starts.keys()
-            paused = started & self._attempt.paused
-            return {child for child in paused if self._repeated_by(self._starts[child], child.kind, started - paused)}
 
     def set_failed(self, child: ChildTaskId) -> None:
         """Record that a child has failed, so that its repeat begins a new series."""

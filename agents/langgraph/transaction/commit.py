@@ -340,7 +340,8 @@ def why_unfinished(call_log: CallLog) -> RollbackCause | None:
         return _cause_by_effects(call_log, CauseKind.ABORTED, stop.reason, stop.advice)
     if unfinished.waiting:
         message = f"the run had stopped at {unfinished.waiting[0]}, and has ended without continuing there"
-        return _cause_by_effects(call_log, CauseKind.NOT_COMMITTED, message, KEEP_NODES)
+        advice = f"let GraphInterrupt pass through your own except clauses; {KEEP_NODES}"
+        return _cause_by_effects(call_log, CauseKind.NOT_COMMITTED, message, advice)
     return None
 
 

@@ -305,7 +305,7 @@ def test_with_retry_around_a_task_that_asks_commits_each_effect_once(
     assert (state, desk.made, desk.booked) == ("committed", ["seat", "room"], ["room", "seat"])
 
 
-def test_code_that_catches_a_tasks_interrupt_and_calls_it_again_ends_as_in_plain_langgraph(
+def test_code_that_catches_a_tasks_interrupt_and_calls_it_again_commits_no_second_effect(
     sagas: Countermand, desk: Desk
 ) -> None:
     trip = trip_task(desk)
@@ -315,7 +315,10 @@ def test_code_that_catches_a_tasks_interrupt_and_calls_it_again_ends_as_in_plain
             return trip("Rome").result()
         return trip("Rome").result()
 
-    assert (answer_all(sagas, try_twice), desk.booked) == ("committed", ["room", "seat", "seat"])
+    with pytest.raises(SagaRolledBack, match="let GraphInterrupt pass"):
+        answer_all(sagas, try_twice)
+
+    assert desk.booked == []
 
 
 def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
