@@ -45,7 +45,7 @@ from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.records.store import AuditWriter, SagaRecordStore
 from countermand.saga.recovery.completion_delivery import CompletionDelivery, deliver_completion, hold_late_result
-from countermand.saga.recovery.janitor import Janitor, sweep_activity
+from countermand.saga.recovery.janitor import Janitor, sweep_activity, sweeping
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.job import (
@@ -244,7 +244,7 @@ class CountermandPlugin(SimplePlugin):
 
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
-        """Keep the tools' connections, the lock service and the graphs open for as long as the worker runs."""
+        """Keep the tools' connections, the lock service, the graphs and the janitor going while the worker runs."""
         # ``SimplePlugin`` has ``run_context`` for this, but a replayer enters that too, and must not connect the tools.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
@@ -255,6 +255,7 @@ class CountermandPlugin(SimplePlugin):
                 raise
             stack.enter_context(self._watchdog.watching())
             await stack.enter_async_context(self.graphs.hosting(worker.client))
+            await stack.enter_async_context(sweeping(worker.client, worker.task_queue))
             await super().run_worker(worker, next)
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from temporalio import workflow
@@ -138,6 +139,13 @@ async def follow_history(client: Client, workflow_id: str) -> AsyncGenerator[lis
 
 
 # What a workflow was started with, read from its history.
+
+
+async def start_marker(client: Client, workflow_id: str) -> None:
+    """Start a workflow that only marks a moment. It needs no worker, and ends by its timeout."""
+    await client.start_workflow(
+        StoredData.run, None, id=workflow_id, task_queue="countermand-markers", execution_timeout=timedelta(seconds=1)
+    )
 
 
 @workflow.defn(name="StoredData", sandboxed=False)

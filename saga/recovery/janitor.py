@@ -4,13 +4,16 @@ A workflow that is terminated, or times out, runs no more code, so it can't roll
 terminates an order after its card was charged. Temporal then lists a closed workflow whose ``SagaState`` is still
 ``open``. The next sweep finds that workflow, and starts ``recover/<saga id>``, which refunds the charge.
 
-A Temporal Schedule starts a sweep every few seconds. A sweep also reports stuck workflows, and deletes expired records.
+Each worker of the janitor's task queue sweeps the recently closed workflows every few seconds. That only reads from
+Temporal, which Temporal Cloud does not bill. A Temporal Schedule names that queue, can be paused, and starts a full
+sweep every few minutes. A sweep also reports stuck workflows, and deletes expired records.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -22,6 +25,7 @@ from temporalio.client import (
     Schedule,
     ScheduleActionStartWorkflow,
     ScheduleAlreadyRunningError,
+    ScheduleDescription,
     ScheduleIntervalSpec,
     ScheduleOverlapPolicy,
     SchedulePolicy,
@@ -31,15 +35,16 @@ from temporalio.client import (
 )
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.runtime import Runtime
+from temporalio.service import RPCError
 
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.restore_markers import was_held, was_stopped
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, read_execution
-from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
-from countermand.saga.model.default_timeouts import APPEND, HEARTBEAT_TIMEOUT, RETRY_ACTIVITY, RetryActivityInput
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted, start_marker
+from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.toolset import tools_of
@@ -64,13 +69,13 @@ written its audit entries.
 VISIBILITY_LAG = timedelta(minutes=1)
 """How late a closed workflow may appear in a listing."""
 
-FULL_SWEEP_EVERY = 60
-"""Every 60th sweep looks at all closed sagas within retention, the others only at those that closed recently."""
-
 SWEEP_EVERY = timedelta(seconds=10)
 
+SWEEPS_PER_FULL_SWEEP = 18
+"""A full sweep looks at all closed sagas within retention. It is four billable actions, so 1,920 a day."""
+
 OVERDUE_AFTER = timedelta(minutes=1)
-"""How old the last sweep may be before the janitor counts as unhealthy."""
+"""How late a full sweep may be before the janitor counts as unhealthy."""
 
 JANITOR = "janitor"
 """The schedule's id."""
@@ -91,7 +96,6 @@ class SweepResult(FrozenModel):
     """The result of a sweep."""
 
     began: datetime
-    number: int = 1
     examined: int = 0
     recovered: tuple[str, ...] = ()
     problems: tuple[str, ...] = Field(default=(), description="Sagas that could not be examined, and why.")
@@ -154,10 +158,14 @@ async def _closed_runs_by_saga(client: Client, request: SweepInput) -> dict[str,
 @activity.defn(name="sweep")
 async def sweep_activity(request: SweepInput) -> SweepResult:
     """``sweep`` as an activity of the janitor's workflow."""
-    async with heartbeats():
-        swept = await sweep(activity.client(), request)
-        await _delete_expired_records(activity.client())
-    await _publish_gauges(activity.client(), swept)
+    async with heartbeats(sparse=True):
+        return await _sweep_and_report(activity.client(), request)
+
+
+async def _sweep_and_report(client: Client, request: SweepInput) -> SweepResult:
+    swept = await sweep(client, request)
+    await _delete_expired_records(client)
+    await _publish_gauges(client, swept)
     for alert in (*swept.problems, *swept.stuck):
         _logger.error("needs a person: %s", alert)
     return swept
@@ -165,7 +173,8 @@ async def sweep_activity(request: SweepInput) -> SweepResult:
 
 async def _publish_gauges(client: Client, swept: SweepResult) -> None:
     """Publish the sweep's and the backlog's gauges. Across workers, only those of the newest sweep are current."""
-    meter = activity.metric_meter()
+    runtime = client.service_client.config.runtime or Runtime.default()
+    meter = runtime.metric_meter.with_additional_attributes({"namespace": client.namespace})
     began = int(swept.began.timestamp())
     meter.create_gauge("countermand_last_sweep_seconds", "The time of the last sweep, since 1970.").set(began)
     meter.create_gauge("countermand_stuck_workflows", "Workflows that make no progress.").set(len(swept.stuck))
@@ -186,41 +195,69 @@ async def _delete_expired_records(client: Client) -> None:
             _logger.warning("not all expired records were deleted: %r", error)
 
 
-# The janitor's workflow: one sweep. A Temporal Schedule starts it again and again.
+# The sweeps of a worker.
+
+
+@asynccontextmanager
+async def sweeping(client: Client, task_queue: str) -> AsyncGenerator[None]:
+    """Sweep at once and then every few seconds while the body runs, if this is the janitor's task queue."""
+    task = asyncio.create_task(_keep_sweeping(client, task_queue))
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def _keep_sweeping(client: Client, task_queue: str) -> None:
+    since = None
+    pause = SWEEP_EVERY
+    while True:
+        try:
+            janitor = await _wait_for_schedule(client)
+            action = janitor.raw_description.schedule.action.start_workflow
+            if action.task_queue.name != task_queue:
+                return
+            pause = janitor.schedule.spec.intervals[0].every / SWEEPS_PER_FULL_SWEEP
+            if not janitor.schedule.state.paused:
+                [options] = await client.data_converter.decode(action.input.payloads, [SagaOptions])
+                swept = await _sweep_and_report(client, SweepInput(since=since, options=options))
+                since = swept.began - VISIBILITY_LAG
+        except Exception as error:  # noqa: BLE001 - the worker must go on, and its next sweep covers this one's period
+            _logger.warning("the janitor could not sweep: %r", error)
+        await asyncio.sleep(pause.total_seconds())
+
+
+async def _wait_for_schedule(client: Client) -> ScheduleDescription:
+    """Wait until Temporal responds and has the janitor's schedule. ``doctor`` reports it if either is not so."""
+    while True:
+        with suppress(RPCError):
+            return await client.get_schedule_handle(JANITOR).describe()
+        await asyncio.sleep(SWEEP_EVERY.total_seconds())
+
+
+# The janitor's schedule, the full sweep that it starts, and its health.
 
 
 @workflow.defn(name="Janitor")
 class Janitor:
-    """One sweep; the schedule passes the previous run's result to each run."""
+    """One full sweep. It finds what was listed too late for the others, and shows that a worker is there to sweep."""
 
     @workflow.run
     async def run(self, options: SagaOptions) -> SweepResult:
-        """Sweep the sagas that closed since the last sweep, or all of them."""
-        last = None
-        # If the last result needs a payload key that was removed, this sweep looks at all sagas.
-        with suppress(CountermandError):
-            if workflow.has_last_completion_result():
-                last = workflow.get_last_completion_result(SweepResult)
-        number = last.number + 1 if last else 1
-
-        since = None
-        if last is not None and number % FULL_SWEEP_EVERY != 0:
-            since = last.began - VISIBILITY_LAG
-        swept = await workflow.execute_activity(
+        """Sweep all sagas."""
+        return await workflow.execute_activity(
             sweep_activity,
-            SweepInput(since=since, options=options),
+            SweepInput(options=options),
             start_to_close_timeout=timedelta(minutes=5),
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            # Heartbeats are billed. If this worker is lost, the others keep sweeping meanwhile.
+            heartbeat_timeout=timedelta(seconds=40),
             retry_policy=RetryPolicy(maximum_attempts=3),
         )
-        return swept.model_copy(update={"number": number})
-
-
-# The janitor's schedule, which sweeps every few seconds, and its health.
 
 
 class JanitorHealth(FrozenModel):
-    """When the janitor last swept, and what is wrong with it; ``problem`` is empty if nothing is."""
+    """When the janitor's last full sweep began, and what is wrong with it; ``problem`` is empty if nothing is."""
 
     last_sweep: datetime | None = None
     problem: str = ""
@@ -231,8 +268,10 @@ async def schedule_janitor(
 ) -> None:
     """Create the janitor's schedule, or update the existing one. A paused janitor stays paused."""
     action = ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue)
-    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP, catchup_window=timedelta(minutes=1))
-    schedule = Schedule(action=action, spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=every)]), policy=policy)
+    interval = every * SWEEPS_PER_FULL_SWEEP
+    # After an outage of the workers or of Temporal, a missed run starts at once, so that the janitor is healthy again.
+    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.BUFFER_ONE, catchup_window=interval)
+    schedule = Schedule(action=action, spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(interval)]), policy=policy)
     try:
         await client.create_schedule(JANITOR, schedule)
     except ScheduleAlreadyRunningError:
@@ -242,17 +281,18 @@ async def schedule_janitor(
 
 
 async def janitor_health(client: Client) -> JanitorHealth:
-    """Read when the janitor last swept. It is overdue if no worker runs: an unfinished sweep blocks the next."""
+    """Read when the last full sweep began. The janitor is overdue if that does not end, or the next does not begin."""
     janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
     if janitor is None:
         return JanitorHealth(problem="the janitor has no schedule: run 'countermand admin setup' to create it")
     actions = janitor.info.recent_actions
     last = actions[-1].started_at if actions else janitor.info.created_at
     age = datetime.now(UTC) - last
+    expected_age = timedelta() if janitor.info.running_actions else SWEEP_EVERY * SWEEPS_PER_FULL_SWEEP
     problem = ""
     if janitor.schedule.state.paused:
         problem = "the janitor is paused, so no saga is recovered: unpause the Temporal schedule 'janitor'"
-    elif age > OVERDUE_AFTER:
+    elif age > expected_age + OVERDUE_AFTER:
         problem = f"the janitor last swept {age.total_seconds():.0f} s ago: is a worker running on its task queue?"
     return JanitorHealth(last_sweep=last, problem=problem)
 
@@ -260,20 +300,15 @@ async def janitor_health(client: Client) -> JanitorHealth:
 async def clock_ahead(client: Client) -> timedelta:
     """How far this machine's clock is ahead of Temporal's, at least; negative if it is behind.
 
-    By Temporal's clock, the present is always between the previous sweep and the next. So this machine's clock is off
-    by at least its distance from that interval. A paused janitor has no next sweep, and the result is zero.
+    Temporal has no request for its time. So this reads the start time of a workflow that no worker runs.
     """
-    janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
-    if janitor is None or janitor.schedule.state.paused or not janitor.info.next_action_times:
-        return timedelta()
-    next_sweep = janitor.info.next_action_times[0]
-    now = datetime.now(UTC)
-    if now > next_sweep:
-        return now - next_sweep
-    previous_sweep = next_sweep - janitor.schedule.spec.intervals[0].every
-    if now < previous_sweep:
-        return now - previous_sweep
-    return timedelta()
+    marker = f"countermand/clock/{uuid.uuid4().hex}"
+    before = datetime.now(UTC)
+    await start_marker(client, marker)
+    after = datetime.now(UTC)
+    started = (await client.get_workflow_handle(marker).describe()).start_time
+    nearest_own_time = min(max(before, started), after)
+    return nearest_own_time - started
 
 
 # Recovers a saga that was cut off, and whose workflow id was used again before the janitor found it.

@@ -16,7 +16,6 @@ If the hotel's saga is still open, the flight may not be the last order either. 
 import asyncio
 import uuid
 from contextlib import suppress
-from datetime import timedelta
 
 from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
 
@@ -24,12 +23,12 @@ from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import APPLICATION_WORKFLOWS
 from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
-    StoredData,
     bounded_gather,
     if_found,
     owner_query,
     quoted,
     read_start_input,
+    start_marker,
 )
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.exception_formatting import for_developer
@@ -109,10 +108,7 @@ async def _unfinished_once_recorded(client: Client, selection: Selection) -> lis
 async def _wait_until_lists_are_current(client: Client) -> None:
     """Temporal's lists lag by an unknown time. Start a workflow as a marker, and wait until they show it."""
     marker = f"{JOB}marker/{uuid.uuid4().hex[:16]}"
-    # It needs no worker, and ends by its timeout.
-    await client.start_workflow(
-        StoredData.run, None, id=marker, task_queue="countermand-markers", execution_timeout=timedelta(seconds=1)
-    )
+    await start_marker(client, marker)
     while not [run async for run in client.list_workflows(f"WorkflowId = {quoted(marker)}")]:  # noqa: ASYNC110 - no event
         await asyncio.sleep(_POLL_INTERVAL)
 
