@@ -223,7 +223,7 @@ class ChatClient:
 
         session = self.client.get_workflow_handle(self.session)
         try:
-            while not (ticket := await if_found(session.execute_update(ChatSession.say, ref))):
+            while (ticket := await if_found(session.execute_update(ChatSession.say, ref))) is None:
                 await self._open_session(message.by)
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
             raise self._error_for(error.cause, idempotency_key or message.turn_id) from error
@@ -361,6 +361,11 @@ class ChatClient:
         stored = await self._read_turn(ticket.turn)
         if stored is None:
             return await self._result_of_saga(ticket)
+        if stored.message.turn_id != ticket.turn_id:
+            raise TurnTerminated(
+                f"the message was not run, since session {self.session!r} was reset or restored, and had used the "
+                f"number {ticket.turn} before: send it as a new message"
+            )
         if stored.result is None:
             raise TurnTerminated(stored.failure)
         return stored.result
@@ -392,9 +397,9 @@ class ChatClient:
 
 async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> None:
     """Do what ``ChatClient.cancel`` does."""
-    # If the saga exists, it must not take another step while the session's request is on its way.
-    await if_found(client.get_workflow_handle(turn_id_of(session, turn)).cancel(reason=reason))
+    # The order matters: see ``DeferredSaga``.
     await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, reason]))
+    await if_found(client.get_workflow_handle(turn_id_of(session, turn)).cancel(reason=reason))
 
 
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:

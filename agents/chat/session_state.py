@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from countermand.agents.chat.attachments import MAX_ATTACHMENTS
 from countermand.agents.chat.served_graph import ServedGraph
@@ -17,6 +17,7 @@ from countermand.cache.values import ContextRef, SessionFact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.serialization import well_formed_texts
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal, SagaOptions, Sender
 
 MAX_TEXT = 16_000
@@ -70,7 +71,7 @@ class SendMessageRequest(FrozenModel):
     turn_id: str = Field(default_factory=lambda: uuid.uuid4().hex, pattern=ID_PATTERN)
     # Masked first: masking may lengthen the text, whose length is checked again when it is read.
     text: Annotated[Masked, Field(min_length=1, max_length=MAX_TEXT)]
-    attachments: tuple[JsonObject, ...] = Field(
+    attachments: tuple[Annotated[JsonObject, AfterValidator(well_formed_texts)], ...] = Field(
         default=(), max_length=MAX_ATTACHMENTS, description="LangChain's content blocks; see ``file_block``."
     )
     confirmed: bool = False
@@ -158,12 +159,14 @@ class TurnRequest(FrozenModel):
     """A message, with the settings of its session.
 
     Attributes:
+        original_run: The run of the session's workflow; after a reset, the run that was reset.
         context: The conversation that it continues; None for the first message.
         saga_id: The saga that the turn may begin; or with ``keep_open``, the one that an earlier turn has left open.
         task_queue: The task queue of that saga.
     """
 
     session: str
+    original_run: str
     turn: int
     message: MessageRef
     context: ContextRef | None

@@ -101,7 +101,7 @@ class Transcript:
 
     Attributes:
         turn: The input of the turn's runs, and of its saga.
-        conversation: None if the turn has a ``refusal``.
+        conversation: None if it has expired.
     """
 
     store: ConversationStore
@@ -121,7 +121,7 @@ class Transcript:
             conversation = await _cut_back(store, conversation, request.message.edit)
 
         turn = TurnInput(
-            text=message.text if message else "",
+            text="",
             message_id=request.message.id,
             model=request.model,
             graph=request.graph,
@@ -132,15 +132,17 @@ class Transcript:
             unresolved_sagas=request.unresolved_sagas,
             options=request.options,
         )
-        if message is None or conversation is None:
+        if message:
+            sent = {"text": message.text, "has_files": bool(message.attachments), "confirmed": message.confirmed}
+            turn = turn.model_copy(update=sent)
+        else:
+            turn = turn.model_copy(update={"refusal": _MESSAGE_MISSING})
+        if conversation is None:
             # No context is written. A conversation must not start over without what its policy remembers.
-            refusal = EXPIRED if message else _MESSAGE_MISSING
-            return cls(store, request, turn.model_copy(update={"refusal": refusal}), None)
+            return cls(store, request, turn.model_copy(update={"refusal": EXPIRED}), None)
 
         next_turn = conversation.next_turn
         continued = {
-            "has_files": bool(message.attachments),
-            "confirmed": message.confirmed,
             "remaining_tools": next_turn.remaining_tools,
             "context": conversation.stored and conversation.stored.ref,
             "said": next_turn.said,

@@ -89,6 +89,7 @@ class TurnInput(FrozenModel):
         unresolved_sagas: The earlier sagas whose rollback may have left effects. Their calls are not made again.
         heartbeat_timeout: After how long a silent worker counts as lost.
         refusal: Why the turn can't be answered; empty if it can.
+        session_run: The run of the session's workflow that reports the end of the first run.
         traceparent: The W3C trace context of the activity that starts its saga.
     """
 
@@ -112,6 +113,7 @@ class TurnInput(FrozenModel):
     unresolved_sagas: tuple[str, ...] = Field(default=(), exclude_if=not_)
     heartbeat_timeout: timedelta = HEARTBEAT_TIMEOUT
     refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
+    session_run: str | None = Field(default=None, exclude_if=not_)
     traceparent: str = Field(default="", exclude_if=not_)
 
 

@@ -8,12 +8,14 @@ import math
 import re
 from collections.abc import Sequence
 from datetime import timedelta
+from typing import Any
 
 from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.history.runs import all_steps, read_closed
+from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
@@ -27,8 +29,8 @@ from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocat
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 
-_TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
-"""The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
+_TURN = re.compile(r"^(?P<prefix>[^/]+/t)(?P<turn>\d+)$")
+"""The id of a conversation's saga: ``<session>/t<turn>``. With ``keep_open``, that is its first turn."""
 
 
 # ``revoke_transaction``: undoes a saga that was committed earlier in the conversation.
@@ -114,8 +116,7 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
         # A conversation may cancel only its own transactions.
         return args.saga_id if args.saga_id in earlier else None
 
-    is_kept_open = turn["prefix"].endswith("s")
-    if is_kept_open and (
+    if await _is_kept_open(call.saga_id) and (
         await _has_ordered(call.saga_id, call.step_no) or await _has_repeated(call.saga_id, call.step_no)
     ):
         raise ToolRefused("the latest order is still open: call abort_transaction, or pass an earlier one's saga_id")
@@ -127,6 +128,12 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
             if await _counts_as_order(original, call):
                 return original
     return None
+
+
+async def _is_kept_open(saga_id: str) -> bool:
+    """Whether a conversation's saga may span several messages, so that it is itself the latest order."""
+    turn = await read_start_input(activity.client(), saga_id, dict[str, Any])
+    return "keep_open" in turn.get("graph", {})
 
 
 async def _has_repeated(saga_id: str, before: float = math.inf) -> bool:

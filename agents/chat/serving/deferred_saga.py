@@ -1,17 +1,19 @@
 """Starts the saga of a chat turn only when the turn needs one."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TypeVar
 
 from opentelemetry import trace
-from temporalio.client import Client
-from temporalio.common import Priority, WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio import activity
+from temporalio.client import Client, WorkflowQueryRejectedError
+from temporalio.common import Priority, QueryRejectCondition, WorkflowIDReusePolicy
+from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from typing_extensions import override
 
 from countermand.agents.chat.session_state import TurnRequest
 from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.saga.client.engine import ClientEngine
 from countermand.saga.client.saga_client import SagaClient
@@ -26,7 +28,7 @@ T = TypeVar("T")
 
 
 class DeferredSaga:
-    """The saga that a chat turn may start.
+    """The saga that a chat turn may start. Create it in an activity of the turn's session.
 
     Attributes:
         is_needed: Whether its start was requested. The saga may exist then, even if that request has failed.
@@ -38,16 +40,18 @@ class DeferredSaga:
         self.is_needed = False
         self.model_calls: list[ModelDecision] = []
         self._request = request
-        self._turn = turn.model_copy(update={"traceparent": traceparent_of(trace.get_current_span())})
-        self._exists = False
+        self._turn = turn.model_copy(
+            update={
+                "session_run": activity.info().workflow_run_id,
+                "traceparent": traceparent_of(trace.get_current_span()),
+            }
+        )
+        self._starting: asyncio.Task[None] | None = None
 
-    async def start(self, client: Client) -> None:
-        """Start the saga's workflow, unless that is done."""
-        if self._exists:
-            return
-        self.is_needed = True
+    async def start(self, client: Client) -> bool:
+        """Start the saga's workflow. Returns False if it was started before."""
         turn = self._turn
-        with suppress(WorkflowAlreadyStartedError):
+        try:
             await client.start_workflow(
                 GraphTurn.run,
                 turn,
@@ -57,7 +61,33 @@ class DeferredSaga:
                 search_attributes=initial_state(self.id, turn.options, turn.principal),
                 priority=Priority(fairness_key=turn.principal.tenant),
             )
-        self._exists = True
+        except WorkflowAlreadyStartedError:
+            return False
+        return True
+
+    async def start_for_run(self, client: Client) -> None:
+        """Start the saga once, before the first run's requests. Raises ``ApplicationError`` if the run was replaced."""
+        self.is_needed = True
+        self._starting = self._starting or asyncio.create_task(self._start_with_any_cancel(client))
+        await asyncio.shield(self._starting)
+
+    async def _start_with_any_cancel(self, client: Client) -> None:
+        """Start the saga, and pass on a cancel that has come too early for it.
+
+        A client first tells the session, and then cancels the saga. This takes the opposite order, so one of the two
+        always finds the other, and no call starts after ``ChatClient.cancel`` has returned.
+        """
+        if not await self.start(client):
+            raise ApplicationError("the saga has taken this turn over")
+        session = client.get_workflow_handle(self._request.session)
+        try:
+            reason = await session.query(
+                ChatSession.why_cancelled, self._request.turn, reject_condition=QueryRejectCondition.NOT_OPEN
+            )
+        except WorkflowQueryRejectedError:
+            reason = "the conversation was closed"
+        if reason:
+            await client.get_workflow_handle(self.id).cancel(reason=reason)
 
 
 class DeferredSagaClient(SagaClient):
@@ -88,7 +118,7 @@ class DeferredSagaClient(SagaClient):
     async def _request(self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
         async def start_and_send(workflow: SagaWorkflowHandle) -> T:
             if self.ended is None:
-                await self._saga.start(await self._engine.client())
+                await self._saga.start_for_run(await self._engine.client())
             return await send(workflow)
 
         return await super()._request(start_and_send)

@@ -36,7 +36,7 @@ from countermand.agents.chat.workflows.graph_turn import GraphTurn, transaction_
 from countermand.agents.chat.workflows.run_io import GraphRunInput, GraphRunOutput, RunFailure
 from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef
-from countermand.saga.audit.entries import AuditEntry, CloseEntry, DecisionEntry, MessageEntry, digest
+from countermand.saga.audit.entries import AuditEntry, DecisionEntry, MessageEntry, digest
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.residuals_workflow import REOPEN_SESSION
@@ -66,6 +66,10 @@ class SessionActivities:
     async def answer_message(self, request: TurnRequest) -> TurnSummary | None:
         """Make a turn's first run, and store the answer. Returns None if the turn's saga has to continue the turn."""
         async with heartbeats(sparse=True):
+            # After a reset or a restore, the turn may have run before. Only its saga can continue it safely.
+            was_reset = activity.info().workflow_run_id != request.original_run
+            if was_reset or await self.store.read_turn(request.session, request.turn):
+                return None
             transcript = await Transcript.read(self.store, request)
             turn = transcript.turn
             if turn.refusal:
@@ -129,7 +133,8 @@ class SessionActivities:
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:
         """Store the state of a session that closes while it is idle; with None, delete that state."""
-        await self.store.write_idle_session(session, state)
+        async with heartbeats(sparse=True):
+            await self.store.write_idle_session(session, state)
 
     @activity.defn(name=REOPEN_SESSION)
     async def reopen_session(self, session: str) -> None:
@@ -147,8 +152,8 @@ class SessionActivities:
 
     async def _record_model_calls(self, saga: DeferredSaga, turn: TurnInput) -> None:
         """Add a turn without a saga to the audit log and the metrics, as its saga would have."""
-        if self.audit is not None:
-            appending = self.audit.submit(saga.id, _audit_entries(turn, saga.model_calls))
+        if self.audit and (entries := _audit_entries(turn, saga.model_calls)):
+            appending = self.audit.submit(saga.id, entries)
             await asyncio.wait_for(asyncio.wrap_future(appending), _APPEND_TIMEOUT)
         for call in saga.model_calls:
             measure_usage(activity.metric_meter(), call.model, call.usage)
@@ -198,6 +203,7 @@ def _result_without_saga(saga: DeferredSaga, turn: TurnInput, output: GraphRunOu
 
 
 def _audit_entries(turn: TurnInput, model_calls: Sequence[ModelDecision]) -> list[AuditEntry]:
+    """The message and the decisions. There is no close, since a saga may still take the turn over, and end it."""
     now = datetime.now(UTC)
     entries: list[AuditEntry] = []
     if user := turn.principal.user:
@@ -208,5 +214,4 @@ def _audit_entries(turn: TurnInput, model_calls: Sequence[ModelDecision]) -> lis
         entries.append(
             DecisionEntry(seq=seq, time=now, actor=actor, model=call.model, prompt=call.prompt, reply=call.reply)
         )
-    close = CloseEntry(seq=len(entries) + 1, time=now, actor="executor", state=SagaState.COMMITTED, cancelled=False)
-    return [*entries, close]
+    return entries

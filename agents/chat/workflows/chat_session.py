@@ -15,7 +15,6 @@ hour it leaves its own state there too, and closes. The next message starts it a
 
 from collections import deque
 from datetime import timedelta
-from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from temporalio import workflow
@@ -41,7 +40,6 @@ from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import TURN_DECIDED
 from countermand.agents.chat.workflows.run_io import LONGEST_RUN, RunFailure
 from countermand.cache.values import ContextRef, FactConflict, PutFactRequest, SessionFact, SessionFacts
-from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.access import Ownership
@@ -105,9 +103,7 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
 
         # The messages so far. Turns are numbered from 1, and a repeated id belongs to its latest turn.
-        self._accepted = [
-            _AcceptedMessage(*message) for message in zip_longest(start.turn_ids, start.contents, fillvalue="")
-        ]
+        self._accepted = [_AcceptedMessage(*message) for message in zip(start.turn_ids, start.contents, strict=True)]
         self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
         # The messages whose turns have not ended. The first is being answered.
         self._queue = deque(start.queued)
@@ -225,6 +221,8 @@ class ChatSession:
     @workflow.update(name="countermand.wait_for_turn")
     async def wait_for_turn(self, turn: int) -> bool:
         """Wait until a turn has ended. Returns False if this run of the workflow ends first."""
+        # After a reset, a client may have the ticket of a turn that the session has not accepted.
+        turn = min(turn, len(self._accepted))
         await workflow.wait_condition(lambda: turn <= self._ended_turns or self._is_ending)
         return turn <= self._ended_turns
 
@@ -234,6 +232,12 @@ class ChatSession:
         index = turn - self._ended_turns - 1
         if 0 <= index < len(self._queue):
             self._queue[index] = self._queue[index].model_copy(update={"cancel_reason": reason or "it was cancelled"})
+
+    @workflow.query(name="countermand.why_cancelled")
+    def why_cancelled(self, turn: int) -> str:
+        """Return why a turn must make no call; an empty string if it is running, and was not cancelled."""
+        is_running = turn == self._ended_turns + 1 and self._queue
+        return self._cancel_reason() if is_running else "its turn has ended"
 
     @workflow.signal(name=TURN_DECIDED)
     def turn_decided(self, turn: int) -> None:
@@ -365,8 +369,8 @@ class ChatSession:
             self._open_saga = None
         request = self._request()
 
-        # Only a saga can tell whether the turn has run before a reset. And an open saga makes its own runs.
-        is_left_to_saga = not request.begins_saga or self._cancel_reason() or first_reached_after_reset(request.saga_id)
+        # An open saga makes its own runs.
+        is_left_to_saga = not request.begins_saga or self._cancel_reason()
         ended = RunFailure() if is_left_to_saga else await self._first_run(request)
         summary = ended if isinstance(ended, TurnSummary) else await self._wait_for_saga(ended)
 
@@ -442,6 +446,7 @@ class ChatSession:
         turn = self._ended_turns + 1
         return TurnRequest(
             session=self._id,
+            original_run=workflow.info().original_execution_run_id,
             turn=turn,
             message=self._queue[0].model_copy(update={"cancel_reason": self._cancel_reason()}),
             context=self._context,

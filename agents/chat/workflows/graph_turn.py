@@ -201,8 +201,8 @@ class GraphTurn(ApplicationSaga):
         if self._awaited_turn:
             await self._signal_session(self._awaited_turn.turn)
 
-    async def _signal_session(self, turn: int) -> bool:
-        return await uninterrupted(signal_workflow(self._turn.session or "", TURN_DECIDED, turn))
+    async def _signal_session(self, turn: int, run_id: str | None = None) -> bool:
+        return await uninterrupted(signal_workflow(self._turn.session or "", TURN_DECIDED, turn, run_id=run_id))
 
     def _record_message(self) -> None:
         if user := self._turn.principal.user:
@@ -399,12 +399,12 @@ class GraphTurn(ApplicationSaga):
             return RunFailure.of(error)
 
     async def _end_of_first_run(self) -> GraphRunOutput | RunFailure:
-        """Wait until the session's run has ended. A session that was terminated can't report that."""
+        """Wait until the session's run has ended. A session that was terminated or reset may not report that."""
         checks = count()
         while self._first_run is None:
             pause = _SESSION_BACKOFF.after_retries(next(checks))
             has_ended = await wait_until(lambda: self._first_run is not None, within=pause, summary=FIRST_RUN)
-            if not has_ended and not await self._signal_session(0):
+            if not has_ended and not await self._signal_session(0, self._turn.session_run):
                 return RunFailure()
         return self._first_run
 

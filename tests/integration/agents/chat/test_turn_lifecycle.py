@@ -17,7 +17,7 @@ from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 
 from countermand import Countermand
-from countermand.agents.chat.client import ChatClient, SessionClosed
+from countermand.agents.chat.client import ChatClient, SessionClosed, TurnTerminated
 from countermand.agents.chat.session_state import IDLE_AFTER, SendMessageRequest, SessionInput
 from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE, start_session
@@ -25,8 +25,9 @@ from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import AccessDenied
 from countermand.testing import until
 from tests.support.contexts import settled_context
-from tests.support.own_graphs import Desk, Obedient, chain
+from tests.support.own_graphs import Desk, Obedient, calling, chain
 from tests.support.sagas.env import Talk
+from tests.support.sagas.resetting import reset, reset_points
 
 pytestmark = pytest.mark.real_temporal
 
@@ -135,17 +136,69 @@ async def test_a_turn_that_is_stopped_before_its_saga_makes_no_call(
     ticket = await talk.begin("Go")
     await asyncio.to_thread(node.started.wait)
 
-    async def is_stopped() -> bool:
-        report = await talk.chat.report(ticket)
-        return report is not None and report.cancelled
-
     await talk.chat.cancel(ticket, "a mistake")
-    await until(is_stopped)
     node.released.set()
     result = await talk.chat.result(ticket)
 
     assert desk.made == []
-    assert (result.ending, result.saga.cancelled) == ("compensated", True)
+    assert result.saga.cancelled or (result.ending, books) == ("no_effect", False)
+
+
+async def test_a_run_whose_session_was_terminated_begins_no_effect(sagas: Countermand, desk: Desk) -> None:
+    node = SlowNode(desk, books=True)
+    talk = await talk_to(sagas, chain(node.run))
+    await talk.begin("Go")
+    await asyncio.to_thread(node.started.wait)
+
+    await talk.chat.client.get_workflow_handle(talk.chat.session).terminate()
+    node.released.set()
+    await asyncio.to_thread(node.ended.wait)
+
+    assert desk.made == []
+
+
+async def test_a_session_that_is_reset_during_a_turn_does_not_start_that_turn_over(
+    sagas: Countermand, desk: Desk
+) -> None:
+    hotels = ["ritz", "plaza"]
+    node = SlowNode(desk, books=False)
+
+    def book(_state: MessagesState) -> None:
+        desk.book(hotels.pop(0))
+
+    talk = await talk_to(sagas, chain(book, calling(desk.book, "flight"), node.run))
+    ticket = await talk.begin("Go")
+    await asyncio.to_thread(node.started.wait)
+
+    points, run_id = await reset_points(talk.chat.client, talk.chat.session)
+    waiting = asyncio.create_task(talk.chat.result(ticket))
+
+    async def has_later_task() -> bool:
+        return (await reset_points(talk.chat.client, talk.chat.session))[0] != points
+
+    await until(has_later_task)
+    later, _ = await reset_points(talk.chat.client, talk.chat.session)
+    await reset(talk.chat.client, talk.chat.session, run_id, later[-1])
+    result = await waiting
+    node.released.set()
+
+    assert (result.ending, desk.made, desk.cancelled) == ("committed", ["ritz", "flight"], [])
+
+
+async def test_a_message_never_gets_the_answer_to_another(sagas: Countermand, desk: Desk) -> None:
+    talk = await talk_to(sagas, clerk(desk), SOON)
+    store = conversations_of(talk.chat.client)
+    await until_idle(talk)
+    backup = await store.read_idle_session(talk.chat.session)
+    await talk.say("book:hotel")
+    await until_idle(talk)
+    await store.write_idle_session(talk.chat.session, backup)
+
+    with pytest.raises(TurnTerminated, match="was not run"):
+        await talk.say("book:boat")
+    await talk.say("book:boat")
+
+    assert desk.made == ["hotel", "boat"]
 
 
 async def test_a_queued_turn_that_is_stopped_never_runs(sagas: Countermand, desk: Desk) -> None:

@@ -256,7 +256,6 @@ async def test_a_turn_without_a_saga_is_audited(audited: DemoEnv, folder: Path) 
     assert [(entry.kind, entry.actor) for entry in entries] == [
         ("message", "customer:ada"),
         ("decision", "agent:order"),
-        ("close", "executor"),
     ]
     assert result.usage["stub"].requests == 1
 

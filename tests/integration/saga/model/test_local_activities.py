@@ -68,7 +68,7 @@ async def test_locks_and_chats_start_no_leaking_timer(scheduled: list[ScheduleLo
         turn = await sagas.chat(sagas.serve(sagas.wrap(agent), name="editor")).asay("go")
 
     assert turn.saga.state is SagaState.COMMITTED
-    assert {command.activity_type for command in scheduled} >= {REQUEST_LOCKS, LAST_TABLE, "open_turn"}
+    assert {command.activity_type for command in scheduled} >= {REQUEST_LOCKS, LAST_TABLE}
     assert [command.activity_type for command in scheduled if command.HasField("start_to_close_timeout")] == []
 
 
