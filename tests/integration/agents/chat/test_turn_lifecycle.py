@@ -25,7 +25,7 @@ from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import AccessDenied
 from countermand.testing import until
 from tests.support.contexts import settled_context
-from tests.support.own_graphs import Desk, Obedient, calling, chain
+from tests.support.own_graphs import Desk, Obedient, chain
 from tests.support.sagas.env import Talk
 from tests.support.sagas.resetting import reset, reset_points
 
@@ -166,7 +166,10 @@ async def test_a_session_that_is_reset_during_a_turn_does_not_start_that_turn_ov
     def book(_state: MessagesState) -> None:
         desk.book(hotels.pop(0))
 
-    talk = await talk_to(sagas, chain(book, calling(desk.book, "flight"), node.run))
+    def fly(_state: MessagesState) -> None:
+        desk.book("flight")
+
+    talk = await talk_to(sagas, chain(book, fly, node.run))
     ticket = await talk.begin("Go")
     await asyncio.to_thread(node.started.wait)
 

@@ -251,7 +251,7 @@ async def test_a_turn_without_a_saga_is_audited(audited: DemoEnv, folder: Path) 
     chat = audited.chat().chat
     result = await chat.result(await chat.say(SendMessageRequest(text="hello", by="ada")))
 
-    entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
+    entries = entries_of(folder, result.saga.id)
 
     assert [(entry.kind, entry.actor) for entry in entries] == [
         ("message", "customer:ada"),
