@@ -66,7 +66,7 @@ class DeferredSaga:
         return True
 
     async def start_for_run(self, client: Client) -> None:
-        """Start the saga once, before the first run's requests. Raises ``ApplicationError`` if the run was replaced."""
+        """Start the saga once, before the first run's requests. Raises ``ApplicationError`` if the run has to stop."""
         self.is_needed = True
         self._starting = self._starting or asyncio.create_task(self._start_with_any_cancel(client))
         await asyncio.shield(self._starting)
@@ -75,7 +75,7 @@ class DeferredSaga:
         """Start the saga, and pass on a cancel that has come too early for it.
 
         A client first tells the session, and then cancels the saga. This takes the opposite order, so one of the two
-        always finds the other, and no call starts after ``ChatClient.cancel`` has returned.
+        always finds the other.
         """
         if not await self.start(client):
             raise ApplicationError("the saga has taken this turn over")
@@ -88,6 +88,8 @@ class DeferredSaga:
             reason = "the conversation was closed"
         if reason:
             await client.get_workflow_handle(self.id).cancel(reason=reason)
+            # Within one workflow task, Temporal would deliver a call before the cancel.
+            raise ApplicationError(f"the turn was cancelled: {reason}")
 
 
 class DeferredSagaClient(SagaClient):
