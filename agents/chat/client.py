@@ -39,6 +39,7 @@ from countermand.agents.chat.session_state import (
     TurnRequest,
     TurnState,
     turn_id_of,
+    why_number_is_reused,
 )
 from countermand.agents.chat.store import TEXT, conversations_of
 from countermand.agents.chat.turn_io import TOOL_MISSING, TurnResult
@@ -49,6 +50,7 @@ from countermand.agents.chat.workflows.chat_session import (
     KEY_REUSED,
     NOT_EDITABLE,
     NOT_OWNER,
+    UNKNOWN_TURN,
     ChatSession,
     reopen_session,
     start_session,
@@ -148,6 +150,18 @@ async def newest_request(client: Client, events: Sequence[HistoryEvent]) -> Turn
     return None
 
 
+async def read_newest_request(client: Client, session: str) -> TurnRequest | None:
+    """Return the last turn that a session's newest run has started, if any. This needs no worker."""
+    history = await if_found(client.get_workflow_handle(session).fetch_history())
+    return history and await newest_request(client, history.events)
+
+
+async def _saga_of_turn(client: Client, session: str, turn: int) -> str:
+    """The saga of a session's newest turn, which an earlier one may have left open; for another turn, its own id."""
+    request = await read_newest_request(client, session)
+    return request.saga_id if request and request.turn == turn else turn_id_of(session, turn)
+
+
 async def count_started_turns(client: Client, events: Sequence[HistoryEvent]) -> int:
     """Return how many turns a session has started, in a history or before it."""
     if request := await newest_request(client, events):
@@ -176,6 +190,8 @@ async def wait_for_turn(client: Client, session: str, turn: int) -> None:
             # Temporal's client wraps a cancellation, which has to reach its sender unchanged.
             if isinstance(error.__cause__, asyncio.CancelledError):
                 raise error.__cause__ from None
+            if isinstance(error.cause, ApplicationError) and error.cause.type == UNKNOWN_TURN:
+                return
         # The workflow has closed, or continues as new.
         described = await describe_workflow(client, session)
         if described is None or described.close_time:
@@ -270,8 +286,7 @@ class ChatClient:
 
     async def first_unfinished_turn(self) -> int | None:
         """Return the number of the turn that is being answered; None if there is none. This needs no worker."""
-        history = await if_found(self.client.get_workflow_handle(self.session).fetch_history())
-        request = history and await newest_request(self.client, history.events)
+        request = await read_newest_request(self.client, self.session)
         if request is None or await conversations_of(self.client).read_turn(self.session, request.turn):
             return None
         return request.turn
@@ -319,22 +334,14 @@ class ChatClient:
 
     async def _saga_of(self, ticket: AcceptedTurn) -> str:
         """The id of the saga that a turn has, or may begin. With ``keep_open``, an earlier turn may have begun it."""
-        if not self.graph.keep_open:
-            return ticket.saga_id
-        status = await self.client.get_workflow_handle(self.session).query(
-            ChatSession.status, rpc_timeout=_QUERY_TIMEOUT
-        )
-        return status.open_saga or ticket.saga_id
+        return await _saga_of_turn(self.client, self.session, ticket.turn) if self.graph.keep_open else ticket.saga_id
 
     async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
-        if ticket.state is TurnState.QUEUED:
-            await wait_for_turn(self.client, self.session, ticket.turn - 1)
-        saga_id = None
         for pause in _BACKOFF.seconds():
             # The turn may have needed no saga so far, or Temporal may be restarting.
             with suppress(RPCError):
-                saga_id = saga_id or await self._saga_of(ticket)
+                saga_id = await self._saga_of(ticket)
                 async for _ in follow_history(self.client, saga_id):
                     while (report := await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)) is None:  # noqa: ASYNC110 - no event says that a worker is back
                         await asyncio.sleep(_QUERY_TIMEOUT.total_seconds())
@@ -362,10 +369,7 @@ class ChatClient:
         if stored is None:
             return await self._result_of_saga(ticket)
         if stored.message.turn_id != ticket.turn_id:
-            raise TurnTerminated(
-                f"the message was not run, since session {self.session!r} was reset or restored, and had used the "
-                f"number {ticket.turn} before: send it as a new message"
-            )
+            raise TurnTerminated(why_number_is_reused(ticket.saga_id))
         if stored.result is None:
             raise TurnTerminated(stored.failure)
         return stored.result
@@ -388,7 +392,7 @@ class ChatClient:
             await asyncio.sleep(_BACKOFF.longest)
 
     async def cancel(self, ticket: AcceptedTurn, reason: str) -> None:
-        """Ask to stop and undo a turn that is running or queued, or the saga that it has begun and left open.
+        """Ask to stop and undo a turn that is running or queued, or the saga that it has left open.
 
         The turn may end before the request reaches it, so read its ``result``.
         """
@@ -399,7 +403,7 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
     """Do what ``ChatClient.cancel`` does."""
     # The order matters: see ``DeferredSaga``.
     await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, reason]))
-    await if_found(client.get_workflow_handle(turn_id_of(session, turn)).cancel(reason=reason))
+    await if_found(client.get_workflow_handle(await _saga_of_turn(client, session, turn)).cancel(reason=reason))
 
 
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:

@@ -35,6 +35,14 @@ def turn_id_of(session: str, turn: int) -> str:
     return f"{session}/t{turn}"
 
 
+def why_number_is_reused(turn_id: str) -> str:
+    """Explain why a message gets no answer. The turn's answer may be that to another message."""
+    return (
+        f"after a reset or a restore, two messages have become the turn {turn_id}, and only the first was run: see "
+        f"'countermand saga show {turn_id}' before you send yours as a new message"
+    )
+
+
 def parse_turn_id(turn_id: str) -> tuple[str, int] | None:
     """The session and the number in a turn's id; None for an id of another form."""
     found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/t([1-9][0-9]{0,3})", turn_id)

@@ -16,6 +16,7 @@ from functools import partial
 from temporalio.client import Client
 from temporalio.worker import (
     Interceptor,
+    PollerBehaviorSimpleMaximum,
     Worker,
     WorkerDeploymentConfig,
 )
@@ -138,6 +139,8 @@ def graph_worker(
         plugins=tracing_plugins(),
         deployment_config=deployment,
         max_concurrent_activities=ACTIVITIES,
+        # Each open poll of a frozen process still receives a run, which is then lost too.
+        activity_task_poller_behavior=PollerBehaviorSimpleMaximum(2),
         max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         graceful_shutdown_timeout=drain,
     )

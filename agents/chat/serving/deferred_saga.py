@@ -32,12 +32,14 @@ class DeferredSaga:
 
     Attributes:
         is_needed: Whether its start was requested. The saga may exist then, even if that request has failed.
+        has_stopped_run: Whether the first run was told to stop, because its turn was cancelled or taken over.
         model_calls: Those of a run that has committed without needing the saga.
     """
 
     def __init__(self, request: TurnRequest, turn: TurnInput) -> None:
         self.id = request.saga_id
         self.is_needed = False
+        self.has_stopped_run = False
         self.model_calls: list[ModelDecision] = []
         self._request = request
         self._turn = turn.model_copy(
@@ -78,6 +80,7 @@ class DeferredSaga:
         always finds the other.
         """
         if not await self.start(client):
+            self.has_stopped_run = True
             raise ApplicationError("the saga has taken this turn over")
         session = client.get_workflow_handle(self._request.session)
         try:
@@ -89,6 +92,7 @@ class DeferredSaga:
         if reason:
             await client.get_workflow_handle(self.id).cancel(reason=reason)
             # Within one workflow task, Temporal would deliver a call before the cancel.
+            self.has_stopped_run = True
             raise ApplicationError(f"the turn was cancelled: {reason}")
 
 

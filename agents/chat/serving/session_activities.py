@@ -21,7 +21,13 @@ from temporalio.client import WorkflowFailureError
 
 from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.graph_host import GraphHost
-from countermand.agents.chat.session_state import LateRollbackReports, SessionInput, TurnRequest, TurnSummary
+from countermand.agents.chat.session_state import (
+    LateRollbackReports,
+    SessionInput,
+    TurnRequest,
+    TurnSummary,
+    why_number_is_reused,
+)
 from countermand.agents.chat.store import ConversationStore
 from countermand.agents.chat.transcript import Transcript, add_settlements
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
@@ -42,7 +48,8 @@ from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.residuals_workflow import REOPEN_SESSION
 from countermand.saga.history.restore_markers import STOPPED
 from countermand.saga.history.runs import describe_workflow, read_closed
-from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.history.temporal_queries import if_found, read_start_input
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.model_usage import measure_usage
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -78,7 +85,12 @@ class SessionActivities:
             saga = DeferredSaga(request, turn)
             waits_for_model = bool(turn.options.recovery_time)
             run = GraphRunInput(turn=turn, name=turn.message_id, client=1, waits_for_model=waits_for_model)
-            output = await self.graphs.run(run, saga)
+            try:
+                output = await self.graphs.run(run, saga)
+            except CountermandError:
+                if saga.has_stopped_run:
+                    return None
+                raise
             if not saga.is_needed:
                 await self._record_model_calls(saga, turn)
                 return await transcript.add_answer(_result_without_saga(saga, turn, output), has_saga=False)
@@ -108,6 +120,10 @@ class SessionActivities:
                 if not request.begins_saga or await read_closed(client, request.saga_id):
                     return await transcript.add_failure(f"{request.saga_id} has ended, and its history has expired")
                 await DeferredSaga(request, transcript.turn).start(client)
+            elif request.begins_saga:
+                began = await read_start_input(client, request.saga_id, TurnInput)
+                if began.message_id != request.message.id:
+                    return await transcript.add_failure(why_number_is_reused(request.saga_id))
 
             try:
                 result = await _hand_over(request, transcript.turn, failure)

@@ -80,6 +80,8 @@ BUSY = "SessionBusy"
 KEY_REUSED = "IdempotencyError"
 NOT_EDITABLE = "MessageNotEditable"
 
+UNKNOWN_TURN = "UnknownTurn"
+
 
 _OptionalSummary: Any = TurnSummary | None
 
@@ -221,10 +223,13 @@ class ChatSession:
     @workflow.update(name="countermand.wait_for_turn")
     async def wait_for_turn(self, turn: int) -> bool:
         """Wait until a turn has ended. Returns False if this run of the workflow ends first."""
-        # After a reset, a client may have the ticket of a turn that the session has not accepted.
-        turn = min(turn, len(self._accepted))
         await workflow.wait_condition(lambda: turn <= self._ended_turns or self._is_ending)
         return turn <= self._ended_turns
+
+    @wait_for_turn.validator
+    def _check_wait_for_turn(self, turn: int) -> None:
+        if turn > len(self._accepted):
+            raise ApplicationError(f"the session has no turn {turn}: it may have been reset", type=UNKNOWN_TURN)
 
     @workflow.signal(name="countermand.cancel_turn")
     def cancel_turn(self, turn: int, reason: str) -> None:

@@ -567,7 +567,7 @@ class StepCall:
             self._record.await_approval(ApprovalRequestRef.about(approval))
 
         interrupts = prompt.raise_at(position)
-        # Code on the way out may swallow the interrupt. Each enclosing task then raises it again when it ends.
+        # A subagent with a thread of its own returns at the interrupt. Each enclosing task then raises it again.
         for task in self._task.lineage():
             task.pause = task.pause or interrupts
         return interrupts
@@ -611,6 +611,8 @@ class StepCall:
         Unlike ``interrupt()``, it consumes none of the task's resume values.
         """
         await self._transaction.save()
+        # A fallback or an ``except`` around the tool may swallow the error. The task then raises it when it ends.
+        self._task.pause = self._task.pause or interrupts
         return GraphInterrupt(interrupts)
 
     def _warning(self) -> str:

@@ -37,7 +37,7 @@ class TaskContext:
         outer: The execution within which it runs, if any.
         refusals_in_prompt: Returns the identities of the refusals that its graph's model has read last.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
-        pause: None, unless a call within it waits for a yes or no. The task must then end with these interrupts, even
+        pause: None, unless a call within it has paused the run. The task must then end with these interrupts, even
             if its code swallows the call's own. The tuple is empty if a parallel task raises the approval request.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that

@@ -686,7 +686,7 @@ class TaskTracker(GraphCallbackHandler):
         return scope if isinstance(scope, CallScope) else self.countermand_scope
 
     def _pause_for_approval(self, attempt: _TaskAttempt) -> None:
-        """Interrupt a task that ends although a call within it waits for the user's yes or no.
+        """Interrupt a task that ends although a call within it waits for an approval or a provider.
 
         Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
         never reaches the chat, and the tool reports a failed subagent. So its task is interrupted here instead.

@@ -5,9 +5,9 @@ from datetime import datetime, timedelta
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.agents.chat.client import newest_request
+from countermand.agents.chat.client import read_newest_request
 from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
-from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query
+from countermand.saga.history.temporal_queries import bounded_gather, owner_query
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
@@ -84,8 +84,7 @@ async def conversations(client: Client, scope: Scope, topic: TopicState) -> None
 
     async def describe(session: str) -> JsonValue:
         first = await read_turn_view(client, session, 1, None)
-        if first is None and (history := await if_found(client.get_workflow_handle(session).fetch_history())):
-            first = await read_turn_view(client, session, 1, await newest_request(client, history.events))
+        first = first or await read_turn_view(client, session, 1, await read_newest_request(client, session))
         return {"id": session, "started": started[session].isoformat(), "text": first.said[:200] if first else ""}
 
     topic.put("conversations", await bounded_gather(describe, started))

@@ -26,6 +26,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand import Countermand, Settings
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
@@ -59,10 +60,12 @@ class Deployment:
     sagas: Countermand
     agent: Any
 
+    async def serve(self) -> ServedGraph:
+        return await asyncio.to_thread(self.sagas.serve, agent_of(self.sagas), name="travel")
+
     async def say(self, session: str, text: str) -> str:
         """Send a message to the served graph, which keeps its threads in Countermand's database; return the ending."""
-        served = await asyncio.to_thread(self.sagas.serve, agent_of(self.sagas), name="travel")
-        return (await self.sagas.chat(served, session=session).asay(text)).ending
+        return (await self.sagas.chat(await self.serve(), session=session).asay(text)).ending
 
 
 @asynccontextmanager

@@ -5,6 +5,7 @@ import logging
 import sys
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from shutil import copytree
 from tempfile import TemporaryDirectory
@@ -15,7 +16,10 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from countermand import Countermand, SagaRolledBack
+from countermand.agents.chat.session_state import SessionInput
+from countermand.agents.chat.workflows.chat_session import start_session
 from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.runtime.client import options_of
 from countermand.runtime.databases import open_checkpoints
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, trust
 from countermand.testing.replay.bundle import make_bundle
@@ -100,6 +104,14 @@ async def _run_sagas(travel: Deployment) -> None:
         with suppress(SagaRolledBack):
             await travel.agent.ainvoke({"messages": [text]}, thread(name))
     await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("request", idempotency_key="webhook-1"))
+
+    # The conversation becomes idle at once, so that it has no timer, and a later release has to read its stored state.
+    sagas = travel.sagas
+    soon = timedelta(milliseconds=100)
+    start = SessionInput(
+        task_queue=sagas.task_queue, graph=await travel.serve(), options=options_of(sagas.settings), idle_after=soon
+    )
+    await start_session(await sagas.client(), "chat", start)
     assert await travel.say("chat", "book:tour") == "committed"
 
 

@@ -8,7 +8,7 @@ import signal
 import sys
 import uuid
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -17,9 +17,11 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
+from countermand import CountermandPlugin, Toolset
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.worker_versioning import current_build
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
@@ -180,8 +182,11 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
 
     async with started(commands, "worker", "--build-id", "v1") as (_, ready):
         graph = ServedGraph(name="app.agent", lease=timedelta(seconds=10), task_queue=ready["serving"])
-        chat = ChatClient(client=temporal_local, task_queue=ready["serving"], session=queue, graph=graph)
-        await chat.say(SendMessageRequest(text="more"))
+        with closing(open_checkpoints(settings_for(temporal_local, commands.folder))) as threads:
+            config = temporal_local.config()
+            config["plugins"] = [CountermandPlugin(Toolset(), checkpointer=threads)]
+            chat = ChatClient(client=Client(**config), task_queue=ready["serving"], session=queue, graph=graph)
+            await chat.say(SendMessageRequest(text="more"))
         await until(questions)
         # While v1 has a worker, v2 does not activate itself.
         async with started(commands, "worker"):

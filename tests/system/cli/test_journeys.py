@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand import Settings
 from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.report import BatchReport
 from countermand.agents.chat.served_graph import queue_of_runs
@@ -20,6 +21,7 @@ from countermand.agents.chat.serving.graph_host import HostedGraph
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
 from countermand.saga.audit.keys import create_development_key
@@ -40,10 +42,18 @@ async def commands(temporal_local: Client, providers: WorldUnderTest, tmp_path: 
     """Commands whose workers run in this process, which has already imported them."""
     state, queue = tmp_path / "state", f"journey-{uuid.uuid4().hex[:12]}"
     create_development_key(state)
-    with RedisServer(valkey_program(), tmp_path) as valkey, closing(AuditLog.in_folder(state)) as log:
+    with (
+        RedisServer(valkey_program(), tmp_path) as valkey,
+        closing(AuditLog.in_folder(state)) as log,
+        closing(open_checkpoints(Settings(state_folder=state))) as threads,
+    ):
         async with RedisConnection(valkey.url) as redis:
             config = temporal_local.config()
-            config["plugins"] = [CountermandPlugin(DEMO, cache=ContextCache(redis), feed=SessionFeed(redis), audit=log)]
+            config["plugins"] = [
+                CountermandPlugin(
+                    DEMO, cache=ContextCache(redis), feed=SessionFeed(redis), audit=log, checkpointer=threads
+                )
+            ]
             variables = {
                 "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
                 "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",

@@ -284,7 +284,7 @@ async def test_only_the_user_of_a_chat_continues_it_and_undoes_its_order(
 async def test_undo_without_an_order_says_so(commands: Commands) -> None:
     ran = await commands.run("chat", "-m", "/undo")
 
-    assert (ran.code, ran.out, ran.err) == (5, "", "This conversation has no order to undo.\n")
+    assert (ran.code, ran.out, ran.err) == (5, "", "You have no order to undo in this conversation.\n")
 
 
 async def test_a_chat_cannot_act_for_another_user_under_four_eyes(tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ _KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order;
 
 _STOPPING = "Stopping this turn and undoing its steps … (press Ctrl-C again to exit; the undo continues)"
 
-_NOTHING_TO_UNDO = "This conversation has no order to undo."
+_NOTHING_TO_UNDO = "You have no order to undo in this conversation."
 
 _MASKED = "A card number or an API key was removed from your message. It is not stored or sent to a model."
 

@@ -197,11 +197,33 @@ async def test_a_message_never_gets_the_answer_to_another(sagas: Countermand, de
     await until_idle(talk)
     await store.write_idle_session(talk.chat.session, backup)
 
-    with pytest.raises(TurnTerminated, match="was not run"):
+    with pytest.raises(TurnTerminated, match="only the first was run"):
         await talk.say("book:boat")
     await talk.say("book:boat")
 
     assert desk.made == ["hotel", "boat"]
+
+
+async def test_a_later_turn_stops_its_open_saga_without_its_session(sagas: Countermand, desk: Desk) -> None:
+    node = SlowNode(desk, books=True)
+
+    def answer(state: MessagesState) -> None:
+        if len(state["messages"]) == 1:
+            desk.book("flight")
+        else:
+            node.run(state)
+
+    talk = await talk_to(sagas, sagas.wrap(chain(answer), keep_open=timedelta(hours=1)))
+    opened = await talk.say("A flight")
+    ticket = await talk.begin("And a yacht")
+    await asyncio.to_thread(node.started.wait)
+    await talk.chat.client.get_workflow_handle(talk.chat.session).terminate()
+
+    await talk.chat.cancel(ticket, "a mistake")
+    node.released.set()
+    await talk.chat.client.get_workflow_handle(opened.saga.id).result()
+
+    assert desk.booked == []
 
 
 async def test_a_queued_turn_that_is_stopped_never_runs(sagas: Countermand, desk: Desk) -> None:

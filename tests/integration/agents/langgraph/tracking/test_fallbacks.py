@@ -1,0 +1,46 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
+"""LangGraph's support tutorial gives its ``ToolNode`` a fallback, which also catches interrupts."""
+
+from typing import Any
+
+import pytest
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import RunnableLambda
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.types import Command
+
+from countermand import Countermand, Policy
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+
+
+def report_error(state: Any) -> dict[str, object]:
+    calls = state["messages"][-1].tool_calls
+    return {"messages": [ToolMessage(f"Error: {state['error']!r}", tool_call_id=call["id"]) for call in calls]}
+
+
+def support_bot(desk: Desk, calls: str) -> Any:
+    def assistant(state: MessagesState) -> dict[str, object]:
+        return {"messages": [Scripted(script=[calls]).invoke(state["messages"])]}
+
+    tools: Any = ToolNode([desk.book]).with_fallbacks([RunnableLambda(report_error)], exception_key="error")
+    builder = StateGraph(MessagesState).add_node(assistant).add_node("tools", tools)
+    builder.add_edge(START, "assistant").add_conditional_edges("assistant", tools_condition)
+    return builder.add_edge("tools", "assistant").compile(InMemorySaver())
+
+
+@pytest.mark.parametrize("items", [["flight"], ["flight", "hotel"]])
+def test_a_fallback_does_not_swallow_an_approval(sagas: Countermand, desk: Desk, items: list[str]) -> None:
+    bot = support_bot(desk, " ".join(f"book:{item}" for item in items))
+    graph = sagas.wrap(bot, policy=Policy(approvals={"book": "always"}))
+
+    result = graph.invoke(GO, THREAD)
+    assert desk.made == []
+    for _ in items:
+        (asked,) = result["__interrupt__"]
+        result = graph.invoke(Command(resume={asked.id: {"decisions": [{"type": "approve"}]}}), THREAD)
+
+    assert (result.report.state, sorted(desk.made), desk.cancelled) == ("committed", items, [])
+    assert "Error" not in str(result["messages"])
