@@ -338,6 +338,8 @@ class ChatClient:
 
     async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
+        if ticket.state is TurnState.QUEUED:
+            await wait_for_turn(self.client, self.session, ticket.turn - 1)
         for pause in _BACKOFF.seconds():
             # The turn may have needed no saga so far, or Temporal may be restarting.
             with suppress(RPCError):

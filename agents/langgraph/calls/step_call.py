@@ -103,6 +103,9 @@ class StepCall:
             given = without_defaults(invocation.tool.declaration, args)
             transaction.call_log.add_left_over(task.position, invocation.tool.name, given, refusal)
             raise ToolRefused(refusal)
+        if task.pause is not None:
+            # The task will run again. A call from its retry or its ``except`` clause would then be one too many.
+            raise GraphInterrupt(task.pause)
 
         self._transaction = transaction
         self._task = task

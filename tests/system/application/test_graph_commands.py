@@ -17,7 +17,7 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
-from countermand import CountermandPlugin, Toolset
+from countermand import CountermandPlugin, Settings, Toolset
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
@@ -182,7 +182,7 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
 
     async with started(commands, "worker", "--build-id", "v1") as (_, ready):
         graph = ServedGraph(name="app.agent", lease=timedelta(seconds=10), task_queue=ready["serving"])
-        with closing(open_checkpoints(settings_for(temporal_local, commands.folder))) as threads:
+        with closing(open_checkpoints(Settings(state_folder=commands.folder))) as threads:
             config = temporal_local.config()
             config["plugins"] = [CountermandPlugin(Toolset(), checkpointer=threads)]
             chat = ChatClient(client=Client(**config), task_queue=ready["serving"], session=queue, graph=graph)

@@ -8,12 +8,13 @@ import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import GraphInterrupt
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command
 
 from countermand import Countermand, Policy
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
 def report_error(state: Any) -> dict[str, object]:
@@ -44,3 +45,22 @@ def test_a_fallback_does_not_swallow_an_approval(sagas: Countermand, desk: Desk,
 
     assert (result.report.state, sorted(desk.made), desk.cancelled) == ("committed", items, [])
     assert "Error" not in str(result["messages"])
+
+
+@pytest.mark.parametrize("instead", ["flight", "train"])
+def test_code_that_takes_an_approval_for_an_error_makes_no_further_call(
+    sagas: Countermand, desk: Desk, instead: str
+) -> None:
+    def travel(_state: MessagesState) -> None:
+        try:
+            desk.book("flight")
+        except GraphInterrupt:
+            desk.book(instead)
+
+    plain = chain(travel, checkpointer=InMemorySaver())
+    graph = sagas.wrap(plain, policy=Policy(approvals={"book": "always"}), rollback="on_error")
+
+    graph.invoke(GO, THREAD)
+    result = graph.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+
+    assert (result.report.state, desk.made) == ("committed", ["flight"])
