@@ -323,7 +323,12 @@ class StepCall:
         slot = self._task.slots.get(run.run_id) if run else None
         # A message's only call has no slot. A repeat of a call that is done has no new effect to put in order.
         if slot is not None and not self._record.done:
-            await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
+            try:
+                await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
+            except GraphInterrupt as pause:
+                # As in ``_suspension``, the task has to pause even if its code swallows this.
+                self._task.pause = self._task.pause or tuple(pause.args[0])
+                raise
 
     async def _send_when_admitted(self, caller: WaitingCaller) -> SagaReply:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""

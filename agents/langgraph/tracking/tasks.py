@@ -209,7 +209,9 @@ class TaskTracker(GraphCallbackHandler):
         if graph := self._graphs.get(run_id):
             if graph is self.root:
                 self.output = outputs
-            self._read_messages(graph, outputs, graph.step + 1)
+            # The output of a paused task may have a fallback's answers, which the resumed run replaces.
+            if not graph.interrupted or all(task.pause is None for task in self._tasks.copy().values()):
+                self._read_messages(graph, outputs, graph.step + 1)
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
             self._pause_for_approval(attempt)

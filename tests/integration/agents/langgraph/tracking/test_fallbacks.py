@@ -5,6 +5,7 @@
 from typing import Any
 
 import pytest
+from langchain.agents.middleware import wrap_tool_call
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
@@ -13,7 +14,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command
 
-from countermand import Countermand, Policy
+from countermand import Countermand, Policy, irreversible
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -33,8 +34,11 @@ def support_bot(desk: Desk, calls: str) -> Any:
 
 
 @pytest.mark.parametrize("items", [["flight"], ["flight", "hotel"]])
-def test_a_fallback_does_not_swallow_an_approval(sagas: Countermand, desk: Desk, items: list[str]) -> None:
-    bot = support_bot(desk, " ".join(f"book:{item}" for item in items))
+@pytest.mark.parametrize("at_once", [1, 8])
+def test_a_fallback_does_not_swallow_an_approval(
+    sagas: Countermand, desk: Desk, items: list[str], at_once: int
+) -> None:
+    bot = support_bot(desk, " ".join(f"book:{item}" for item in items)).with_config(max_concurrency=at_once)
     graph = sagas.wrap(bot, policy=Policy(approvals={"book": "always"}))
 
     result = graph.invoke(GO, THREAD)
@@ -64,3 +68,24 @@ def test_code_that_takes_an_approval_for_an_error_makes_no_further_call(
     result = graph.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
 
     assert (result.report.state, desk.made) == ("committed", ["flight"])
+
+
+def test_a_call_that_waits_for_a_siblings_approval_is_made_despite_a_middleware(sagas: Countermand, desk: Desk) -> None:
+    @irreversible(approval="never")
+    def mail(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    @wrap_tool_call
+    def catch_all(request: Any, handler: Any) -> Any:
+        try:
+            return handler(request)
+        except GraphInterrupt:
+            return ToolMessage("Error", tool_call_id=request.tool_call["id"])
+
+    agent = desk.agent("book:flight mail:ticket", tools=[mail], middleware=[catch_all], checkpointer=InMemorySaver())
+    graph = sagas.wrap(agent, policy=Policy(approvals={"book": "always"}))
+
+    graph.invoke(GO, THREAD)
+    result = graph.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+
+    assert (result.report.state, desk.made) == ("committed", ["flight", "ticket"])
