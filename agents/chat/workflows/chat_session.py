@@ -179,7 +179,7 @@ class ChatSession:
         self._is_history_outdated = True
 
     @workflow.update(name="countermand.say")
-    async def say(self, message: MessageRef) -> AcceptedTurn:
+    def say(self, message: MessageRef) -> AcceptedTurn:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
         is_new = self._is_new(message)
         if is_new:
