@@ -15,7 +15,7 @@ import tempfile
 import uuid
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -178,7 +178,9 @@ class Bench:
         times: list[float] = []
         for _ in range(count):
             began = perf_counter()
-            await chat.result(await chat.say(SendMessageRequest(turn_id=uuid.uuid4().hex, text=_order(0))))
+            turn = await chat.result(await chat.say(SendMessageRequest(text=_order(0))))
+            if turn.ending != "no_effect":
+                raise RuntimeError(f"a quote has failed: {turn.text}")
             times.append((perf_counter() - began) * 1000)
         return times
 
@@ -230,7 +232,8 @@ async def bench(workers: int, *, apart: bool = False, model_ms: int = 0) -> Asyn
         await stack.enter_async_context(run_servers(*serving))
         # The default quota is too small for the whole batch.
         await WorldUnderTest(endpoints.world_url).seed(cluster_quota=CLUSTER_QUOTA)
-        plugin = CountermandPlugin(DEMO, cipher=load_cipher(folder))
+        threads = stack.enter_context(closing(open_checkpoints(Settings(state_folder=folder))))
+        plugin = CountermandPlugin(DEMO, checkpointer=threads, cipher=load_cipher(folder))
         client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
         yield Bench(client, serving)
 

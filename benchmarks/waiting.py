@@ -13,7 +13,7 @@ import signal
 import tempfile
 import uuid
 from collections.abc import AsyncGenerator, Generator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -35,6 +35,7 @@ from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.serving.graph_state import describe_graph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.payloads.encryption import load_cipher
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import EmbeddedServer, ServerPorts, run_servers
 from countermand.saga.history.temporal_queries import bounded_gather
@@ -147,7 +148,8 @@ async def installation() -> AsyncGenerator[Installation]:
         folders = filter(None, [str(packages), str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
         worker.environment["PYTHONPATH"] = os.pathsep.join(folders)
         await stack.enter_async_context(run_servers(worker))
-        plugin = CountermandPlugin(TOOLSET, cipher=load_cipher(folder))
+        threads = stack.enter_context(closing(open_checkpoints(Settings(state_folder=folder))))
+        plugin = CountermandPlugin(TOOLSET, checkpointer=threads, cipher=load_cipher(folder))
         client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
         yield Installation(client, endpoints.task_queue, [*started, worker])
 

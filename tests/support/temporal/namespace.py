@@ -108,6 +108,10 @@ class WorkflowService:
         retention = {"workflow_execution_retention_ttl": RETENTION_AT_LEAST}
         return {"namespace_info": {"name": request.namespace}, "config": retention}
 
+    async def describe_schedule(self, request: api.DescribeScheduleRequest) -> Fields:
+        """There are no schedules, so no worker sweeps."""
+        _fail(RPCStatusCode.NOT_FOUND, f"schedule not found: {request.schedule_id}")
+
     async def describe_task_queue(self, request: api.DescribeTaskQueueRequest) -> Fields:
         """The workers of a queue. Each counts as a process of its own."""
         workers = self._namespace.queues.workers_of(request.task_queue.name)

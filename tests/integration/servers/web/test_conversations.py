@@ -12,7 +12,6 @@ import pytest
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 from typing_extensions import override
 
-from countermand import SagaState
 from countermand.agents.chat.client import ChatClient, SessionClosed
 from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
@@ -29,7 +28,7 @@ from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.sessions import SessionTopicProducer
 from countermand.servers.web.views import SagaView
 from countermand.testing.servers import until
-from tests.support.audit.audited_sagas import in_the_log
+from tests.support.audit.audited_sagas import entries_of
 from tests.support.deleted_histories import delete_history
 from tests.support.servers.callers import bearer
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -120,7 +119,7 @@ async def test_a_turn_without_a_saga_is_found_in_the_audit_log(shop: Shop, tmp_p
 
     with pytest.raises(SagaNotFound, match=r"chat turn that only answers .* 'countermand audit show'"):
         await read_saga(shop.served.client, turn)
-    await in_the_log(tmp_path, turn, SagaState.COMMITTED)
+    assert [entry.kind for entry in entries_of(tmp_path, turn)] == ["message", "decision"]
 
 
 class NoQueries(Interceptor):
