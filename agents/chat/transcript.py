@@ -96,7 +96,7 @@ class _WorkingContext:
 
 
 @dataclass(frozen=True)
-class Transcript:
+class TurnTranscript:
     """A conversation as one turn finds it, to which that turn adds its answer.
 
     Attributes:

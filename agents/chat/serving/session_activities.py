@@ -29,7 +29,7 @@ from countermand.agents.chat.session_state import (
     why_number_is_reused,
 )
 from countermand.agents.chat.store import ConversationStore
-from countermand.agents.chat.transcript import Transcript, add_settlements
+from countermand.agents.chat.transcript import TurnTranscript, add_settlements
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
 from countermand.agents.chat.workflows.chat_session import (
     ADD_SETTLEMENTS,
@@ -77,7 +77,7 @@ class SessionActivities:
             was_reset = activity.info().workflow_run_id != request.original_run
             if was_reset or await self.store.read_turn(request.session, request.turn):
                 return None
-            transcript = await Transcript.read(self.store, request)
+            transcript = await TurnTranscript.read(self.store, request)
             turn = transcript.turn
             if turn.refusal:
                 return None
@@ -115,7 +115,7 @@ class SessionActivities:
             if stored and (stored.saga_id or not described):
                 return stored.summary
 
-            transcript = await Transcript.read(self.store, request)
+            transcript = await TurnTranscript.read(self.store, request)
             if not described:
                 if not request.begins_saga or await read_closed(client, request.saga_id):
                     return await transcript.add_failure(f"{request.saga_id} has ended, and its history has expired")
