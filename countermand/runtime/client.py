@@ -92,10 +92,11 @@ async def connect(
 
 def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
     """Return a plugin that attaches the tools and the records to a client, for ``tools_of`` and ``records_of``."""
-    from countermand.runtime.databases import open_records  # noqa: PLC0415 - other clients start faster without SQL
+    from countermand.runtime import databases  # noqa: PLC0415 - other clients start faster without SQL
 
     # These interceptors only carry the objects: a client has no other place for them.
-    return SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
+    carried = [ToolsetInterceptor(tools), databases.open_records(settings), databases.open_shared_database(settings)]
+    return SimplePlugin("countermand.Toolset", interceptors=carried)
 
 
 def _check_encrypted(client: Client, endpoints: ServerEndpoints, settings: Settings) -> None:

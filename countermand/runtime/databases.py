@@ -18,6 +18,7 @@ from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trus
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
 from countermand.saga.audit.watermarks import WatermarkStore
 from countermand.saga.model.errors import AuditError
+from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.storage.database import open_database
 from countermand.settings import Settings
@@ -58,6 +59,12 @@ def open_records(settings: Settings) -> SagaRecordStore:
         timedelta(days=settings.record_days),
         WatermarkStore(settings.state_folder),
     )
+
+
+def open_shared_database(settings: Settings) -> SharedDatabase:
+    """Return a client's access to the rows that sagas share. The database is opened, or created, on first use."""
+    open_once = cache(partial(open_database, log_location(settings), LOG_SCHEMA, create=True))
+    return SharedDatabase(open_once, WatermarkStore(settings.state_folder))
 
 
 def open_checkpoints(settings: Settings) -> "SqlCheckpointer":

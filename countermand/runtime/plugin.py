@@ -42,6 +42,7 @@ from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.policy.daily_limits import LimitsWorkflow
+from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import AuditWriter, SagaRecordStore
 from countermand.saga.recovery.completion_delivery import CompletionDelivery, deliver_completion, hold_late_result
 from countermand.saga.recovery.janitor import Janitor, sweep_activity, sweeping
@@ -90,7 +91,8 @@ class CountermandPlugin(SimplePlugin):
     Args:
         tools: The tools to serve, in addition to the built-in ones. Operations such as ``revoke`` need them too.
         cache: Shares conversations between workers; without it, each turn reads the checkpointer.
-        audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
+        audit: Records every saga that this worker closes. Its database also keeps locks, daily limits and the claims of
+            ``once_per``, so calls that need those are refused without it. Give all workers of a namespace the same log.
         feed: Publishes a session's steps and text while they are produced.
         notify: Apprise URLs to notify when a person must act. Give all workers of a task queue the same ones.
         site: The address of the web page, to which those notifications link.
@@ -136,11 +138,12 @@ class CountermandPlugin(SimplePlugin):
         self._audit_writers = audit_writers
         notifiers = [Notifier(notify, site)] if notify else []
         self._watchdog = BlockedLoopWatchdog()
-        records: list[SagaRecordStore] = []
+        records: list[SagaRecordStore | SharedDatabase] = []
         if audit:
             records.append(
                 SagaRecordStore(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks)
             )
+            records.append(SharedDatabase(lambda: audit.engine, audit.watermarks))
 
         super().__init__(
             "countermand.CountermandPlugin",

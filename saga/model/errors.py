@@ -386,6 +386,13 @@ class AuditError(CountermandError):
     """An audit operation failed. The message says what is wrong and how to fix it."""
 
 
+class NoDatabase(CountermandError):
+    """Something needs the audit log's database, and this process was given no log."""
+
+    def __init__(self) -> None:
+        super().__init__("this needs the audit log's database: pass audit= to CountermandPlugin")
+
+
 class AuditLogRewound(AuditError):
     """The database of the audit log and the records has gone back in time, as after a restore that was not declared.
 
