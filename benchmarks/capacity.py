@@ -11,7 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,20 +19,21 @@ from own_graph import application, timed
 from own_graph_app import MIX, START_STATE, book, build, think, tools_node, undo_booking
 from temporalio.api.enums.v1 import EventType
 from temporalio.client import Client, WorkflowHistory
-from temporalio.service import RPCError
 
 from countermand import Limit, Money, compensable
 from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.locks.service import LocksWorkflow, shard_of
-from countermand.saga.locks.table import LockRelease, LockRequest
+from countermand.saga.locks.messages import LockRelease, LockRequest
+from countermand.saga.locks.table import LockTable
 from countermand.saga.model.default_timeouts import APPEND
-from countermand.saga.policy.daily_limits import LimitsInput, ReservationRequest, reserve
+from countermand.saga.model.policy import ReserveLimit
+from countermand.saga.model.types import StepContext
+from countermand.saga.records.reservations import Reservation
+from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import prepare
 
 CLIENTS = 8
-"""A workflow takes ten updates at a time."""
 
 ACTIONS = {
     EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED: "starts",
@@ -53,16 +54,9 @@ def load_of(history: WorkflowHistory) -> dict[str, int]:
 async def per_second(request: Callable[[int], Awaitable[object]], times: int) -> float:
     left = iter(range(times))
 
-    async def until_answered(number: int) -> None:
-        try:
-            await request(number)
-        except RPCError:
-            # A lock workflow was busy, or was starting a new history. A saga's activity asks again, too.
-            await until_answered(number)
-
     async def client() -> None:
         for number in left:
-            await until_answered(number)
+            await request(number)
 
     return round(1000 * times / await timed(lambda: asyncio.gather(*(client() for _ in range(CLIENTS)))), 1)
 
@@ -80,27 +74,26 @@ async def appends(client: Client, history: WorkflowHistory, log: AuditLog, times
     return await per_second(append, times)
 
 
-async def reservations(client: Client, queue: str, times: int) -> float:
-    day, price = LimitsInput(tenant="one", day=datetime.now(UTC).date()), Money(amount=1, currency="usd")
-    limit, series = Limit(money=Money(amount=10**9, currency="usd")), uuid.uuid4().hex
-    return await per_second(
-        lambda no: reserve(
-            client, day, ReservationRequest(key=f"{series}{no}", price=price, limit=limit), task_queue=queue
-        ),
-        times,
-    )
+async def reservations(client: Client, times: int) -> float:
+    """Purchases of one tenant on one day."""
+    limit = Limit(money=Money(amount=10**9, currency="usd"))
+    wanted = ReserveLimit(day=datetime.now(UTC).date(), price=Money(amount=1, currency="usd"), limit=limit)
+
+    def reserve(_number: int) -> Awaitable[object]:
+        name = uuid.uuid4().hex
+        return Reservation(client, StepContext(saga_id=name, step_no=1, key=name), wanted).take(wanted.day)
+
+    return await per_second(reserve, times)
 
 
-async def locks(client: Client, shard: str, times: int) -> float:
-    """Locks on separate keys that are taken and released, all in one of the workflows."""
-    handle = client.get_workflow_handle(shard)
+async def locks(database: SharedDatabase, times: int) -> float:
+    """Locks on separate keys that are taken and released."""
 
     async def lock(number: int) -> None:
         name, now = str(number), datetime.now(UTC)
-        until = now + timedelta(minutes=1)
-        request = LockRequest(id=name, owner=name, workflow_id=name, steps={name: (name,)}, at=now, until=until)
-        await handle.execute_update(LocksWorkflow.request, request)
-        await handle.signal(LocksWorkflow.release, LockRelease(keys=(name,), at=now))
+        request = LockRequest(id=name, owner=name, workflow_id=name, user=name, steps={name: (name,)}, at=now)
+        await database.write(lambda connection: LockTable(connection, "").request(request, now))
+        await database.write(lambda connection: LockTable(connection, "").release(LockRelease(keys=(name,), at=now)))
 
     return await per_second(lock, times)
 
@@ -117,14 +110,14 @@ async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
 
         history = await history_of(plain := compensable(undo=undo_booking)(book))
         figures["one_write"] = load_of(history)
-        # This saga also starts the workflow of its lock.
-        await history_of(compensable(undo=undo_booking, locks="city:{args.city}")(book))
         MIX.writes = 3
         figures["three_writes"] = load_of(await history_of(plain))
         with closing(AuditLog.in_folder(folder, database=database, salts=database)) as log:
             figures["appends_per_second"] = await appends(client, history, log, times)
-        figures["locks_per_second"] = await locks(client, shard_of("city:Oslo"), times)
-        figures["reservations_per_second"] = [await reservations(client, sagas.task_queue, times) for _ in range(3)]
+            shared = SharedDatabase(lambda: log.engine, log.watermarks)
+            figures["locks_per_second"] = await locks(shared, times)
+            buyer = Client(client.service_client, data_converter=client.data_converter, interceptors=[shared])
+            figures["reservations_per_second"] = await reservations(buyer, times)
         return figures
 
 

@@ -3,7 +3,7 @@
 After a new key was put first in the list, three kinds of data still need the old key:
 
 - Values in SQL get the new key. They include the states of idle conversations.
-- The workflows that may never close, locks and active conversations, continue with a new history.
+- Active conversations, whose workflows may never close, continue with a new history.
 - All other histories can't be changed, and expire. ``rekey`` records the time of the rotation. Workflows that start
   later use only the new key, so the old one can be removed when no earlier workflow is left.
 
@@ -11,24 +11,21 @@ Redis needs nothing: a value that can't be read is a miss.
 """
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from sqlalchemy import Engine, delete, insert, select
-from temporalio.client import Client, WorkflowExecution, WorkflowHandle
+from temporalio.client import Client, WorkflowExecution
 
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA, SEALED_CHECKPOINTS
-from countermand.payloads.encryption import KEY_VARIABLE, AesGcmCipher, EncryptionError, key_id_of
+from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError
 from countermand.runtime.databases import checkpoints_location, log_location
 from countermand.saga.audit.database import LOG_SCHEMA, SEALED_RECORDS, KeyRotationRow
 from countermand.saga.history.temporal_queries import bounded_gather, if_found
-from countermand.saga.locks.service import SHARDS, LockService
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records.encryption import envelope_of
@@ -36,9 +33,6 @@ from countermand.saga.storage.database import open_database, reading, writing
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue, key_id_in
 from countermand.saga.storage.rekeying import EncryptedColumns
 from countermand.settings import Settings
-
-_RENEWED_WITHIN = 10
-"""Seconds for which a worker that starts waits for the locks' new histories."""
 
 _WORKFLOWS_SHOWN = 3
 _BATCHES_PER_PROGRESS_LINE = 50
@@ -96,7 +90,7 @@ async def rekey(client: Client, settings: Settings, progress: Callable[[str], No
             rotated = datetime.now(UTC)
             await asyncio.to_thread(_write_rotation, log_engine, envelope, rotated)
 
-    progress("Giving locks and conversations new histories")
+    progress("Giving conversations new histories")
     workflows = await _renew_histories(client, started_before=rotated)
     return KeyRotationReport(
         key_id=key_id_in(envelope.header), values=values, unreadable=unreadable, workflows=workflows
@@ -124,61 +118,22 @@ async def read_key_usage(client: Client, settings: Settings) -> KeyUsage:
     )
 
 
-async def renew_old_locks(client: Client, cipher: AesGcmCipher) -> None:
-    """Give a new history to each lock workflow that began under another key than the first.
-
-    Workers do this when they start. A lock workflow never closes, so its history never expires. If the old key were
-    removed without ``rekey``, no worker could replay that history, and every call with a lock would wait forever.
-    """
-    runs: list[WorkflowHandle[Any, Any]] = []
-    for shard in SHARDS:
-        run = await if_found(_run_with_old_key(client, shard, current_key_id=cipher.key_ids[0]))
-        if run:
-            runs.append(run)
-
-    try:
-        await asyncio.wait_for(_renew_locks(client, runs), _RENEWED_WITHIN)
-    except TimeoutError:
-        logging.getLogger("countermand").warning("the locks still need an old key: run 'countermand admin rekey'")
-
-
-async def _run_with_old_key(client: Client, shard: str, *, current_key_id: str) -> WorkflowHandle[Any, Any] | None:
-    """Return a lock workflow's open run if its input, the table of locks, is not encrypted with the current key."""
-    run = await client.get_workflow_handle(shard).describe()
-    handle = client.get_workflow_handle(shard, run_id=run.run_id)
-    start_event = await anext(handle.fetch_history_events(page_size=1))
-    table = start_event.workflow_execution_started_event_attributes.input.payloads[0]
-
-    if run.close_time is None and key_id_of(table) != current_key_id:
-        return handle
-    return None
-
-
-async def _renew_locks(client: Client, runs: list[WorkflowHandle[Any, Any]]) -> None:
-    locks = LockService()
-    async with locks.in_use():
-        await asyncio.gather(*(locks.renew(client, run) for run in runs))
-
-
 async def _renew_histories(client: Client, *, started_before: datetime) -> int:
-    """Ask the older lock workflows and conversations to continue as new, and return their number.
+    """Ask the older conversations to continue as new, and return their number.
 
     A conversation only gets a signal here. It continues as new when a worker handles that signal.
     """
-
-    async def running(workflow_type: str) -> list[WorkflowExecution]:
-        query = f"WorkflowType = '{workflow_type}' AND ExecutionStatus = 'Running'"
-        return [run async for run in client.list_workflows(f"{query} AND StartTime < '{started_before.isoformat()}'")]
 
     async def renew(session: WorkflowExecution) -> None:
         handle = client.get_workflow_handle(session.id, run_id=session.run_id)
         await if_found(handle.signal(ChatSession.renew_history, "the payload key was replaced"))
 
-    locks = await running("LocksWorkflow")
-    await _renew_locks(client, [client.get_workflow_handle(run.id, run_id=run.run_id) for run in locks])
-    sessions = await running("ChatSession")
+    query = (
+        f"WorkflowType = 'ChatSession' AND ExecutionStatus = 'Running' AND StartTime < '{started_before.isoformat()}'"
+    )
+    sessions = [run async for run in client.list_workflows(query)]
     await bounded_gather(renew, sessions)
-    return len(locks) + len(sessions)
+    return len(sessions)
 
 
 def _rekey_values(

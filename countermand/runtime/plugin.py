@@ -8,6 +8,7 @@ from typing import Any
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
+from temporalio.client import Client
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
@@ -37,15 +38,15 @@ from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.temporal_queries import StoredData
 from countermand.saga.idempotency.once_per import ActionFinder
-from countermand.saga.locks.service import LockService, LocksWorkflow
+from countermand.saga.locks.activities import release_locks, request_locks
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import AttemptPipeline
-from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import AuditWriter, SagaRecordStore
 from countermand.saga.recovery.completion_delivery import CompletionDelivery, deliver_completion, hold_late_result
 from countermand.saga.recovery.janitor import Janitor, sweep_activity, sweeping
+from countermand.saga.recovery.namespace_database import check_same_database
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.job import (
@@ -129,8 +130,8 @@ class CountermandPlugin(SimplePlugin):
     ) -> None:
         self.pipeline = AttemptPipeline(listener=progress_listener(feed) if feed else None)
         served = Toolset(BUILTIN, tools)
-        self._locks = LockService()
         self._tools = served
+        self._checked_namespaces: set[str] = set()
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
         self.graphs = GraphHost(served, self.conversations, feed, prices or {}, self.pipeline)
         self.sessions = SessionActivities(self.conversations, self.graphs, audit)
@@ -159,8 +160,6 @@ class CountermandPlugin(SimplePlugin):
                 RevocationCheck,
                 ResidualsWorkflow,
                 CompletionDelivery,
-                LimitsWorkflow,
-                LocksWorkflow,
                 RetryActivity,
                 Janitor,
             ],
@@ -185,8 +184,8 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 find_earlier_saga,
                 ActionFinder(self.pipeline).find,
-                self._locks.request,
-                self._locks.release,
+                request_locks,
+                release_locks,
                 hold_late_result,
                 deliver_completion,
                 *(writer.append for writer in audit_writers),
@@ -245,12 +244,19 @@ class CountermandPlugin(SimplePlugin):
                 modules.add(str(variables.get("__name__")))
         return _pass_through([name_in_sandbox(module) for module in modules], runner)
 
+    async def check_database(self, client: Client) -> None:
+        """Raise ``CountermandError`` if the namespace uses another database. Each worker does this before it polls."""
+        if client.namespace not in self._checked_namespaces:
+            await check_same_database(client)
+            self._checked_namespaces.add(client.namespace)
+
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
-        """Keep the tools' connections, the lock service, the graphs and the janitor going while the worker runs."""
+        """Keep the tools' connections, the graphs and the janitor going while the worker runs."""
         # ``SimplePlugin`` has ``run_context`` for this, but a replayer enters that too, and must not connect the tools.
-        async with AsyncExitStack() as stack, self._locks.in_use():
+        async with AsyncExitStack() as stack:
             try:
+                await self.check_database(worker.client)
                 await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.

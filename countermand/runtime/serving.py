@@ -22,7 +22,6 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.databases import open_audit_log, open_checkpoints
 from countermand.runtime.embedded import use_servers
-from countermand.runtime.key_rotation import renew_old_locks
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activity_context import Activity
@@ -105,9 +104,7 @@ async def serving(
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
         # After a restore from a backup, a worker could undo sagas that are open in the backup, but have committed.
         await check_not_restored(client)
-        if cipher is not None and len(cipher.key_ids) > 1:
-            # There are several keys only while one is being retired.
-            await renew_old_locks(client, cipher)
+        await plugin.check_database(client)
 
         workers = run_workers(
             client,

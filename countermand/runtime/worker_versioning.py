@@ -54,7 +54,6 @@ _LONG_LIVED = frozenset(
         BATCH_TYPE,
         "StoredData",
         "ResidualsWorkflow",
-        "LimitsWorkflow",
     }
 )
 """Workflows that outlive a build, and so move to the current one with their next task.

@@ -49,8 +49,6 @@ _WITHOUT_SPAN = frozenset(
         BATCH_TYPE,
         "StoredData",
         "ResidualsWorkflow",
-        "LimitsWorkflow",
-        "LocksWorkflow",
         "RetryActivity",
         "Janitor",
     }

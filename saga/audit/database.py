@@ -5,6 +5,7 @@
 
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
+from datetime import date
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -174,6 +175,67 @@ class SagaCountRow(LogTables):
     sagas: Mapped[int]
 
 
+class LockRow(LogTables):
+    """A step's position in the queue of a lock (``saga/locks/table.py``). ``lock`` and ``account`` are digests.
+
+    ``first_since`` is null while another saga is ahead. ``LockRequest`` explains the other columns.
+    """
+
+    __tablename__ = "saga_locks"
+    __table_args__ = (Index("saga_locks_by_position", "lock", "position"),)
+
+    request: Mapped[str] = mapped_column(Text, primary_key=True)
+    step: Mapped[str] = mapped_column(Text, primary_key=True, index=True)
+    lock: Mapped[str] = mapped_column(String(128), primary_key=True)
+    position: Mapped[int] = mapped_column(BigInteger)
+    owner: Mapped[str] = mapped_column(Text, index=True)
+    workflow: Mapped[str] = mapped_column(Text)
+    account: Mapped[str] = mapped_column(String(128))
+    requested: Mapped[int] = mapped_column(BigInteger)
+    first_since: Mapped[int | None] = mapped_column(BigInteger)
+    granted: Mapped[bool]
+    hidden_for: Mapped[int] = mapped_column(BigInteger)
+
+
+class HiddenEffectRow(LogTables):
+    """The time until which a lookup may miss the effect of a call that has released a probe lock."""
+
+    __tablename__ = "saga_hidden_effects"
+
+    id: Mapped[int] = mapped_column(_SERIAL, primary_key=True)
+    lock: Mapped[str] = mapped_column(String(128), index=True)
+    until: Mapped[int] = mapped_column(BigInteger, index=True)
+
+
+class DailyTotalRow(LogTables):
+    """What a tenant has spent on a day, in an envelope. ``scope`` is the digest of its namespace and its name."""
+
+    __tablename__ = "daily_totals"
+
+    day: Mapped[date] = mapped_column(primary_key=True)
+    scope: Mapped[str] = mapped_column(String(128), primary_key=True)
+    total: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class ReservationRow(LogTables):
+    """Whether a purchase is part of its day's total. ``key`` is a digest, so the row names no user and no amount."""
+
+    __tablename__ = "daily_reservations"
+
+    day: Mapped[date] = mapped_column(primary_key=True)
+    key: Mapped[str] = mapped_column(String(128), primary_key=True)
+    counted: Mapped[bool]
+
+
+class DatabaseRow(LogTables):
+    """One row: the database's random id, and a number that grows with each change of the rows that sagas share."""
+
+    __tablename__ = "countermand_database"
+
+    id: Mapped[str] = mapped_column(String(32), primary_key=True)
+    revision: Mapped[int] = mapped_column(BigInteger)
+
+
 class KeyRotationRow(LogTables):
     """The time since which all processes encrypt with a payload key, in an envelope. ``admin rekey`` writes it."""
 
@@ -207,7 +269,7 @@ class SaltRow(SaltTables):
 LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=4)
 SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=4)
 
-SEALED_RECORDS = (RecordVersionRow.line, RecordVersionRow.body, OncePerClaimRow.step)
+SEALED_RECORDS = (RecordVersionRow.line, RecordVersionRow.body, OncePerClaimRow.step, DailyTotalRow.total)
 """The columns of the records whose values are envelopes."""
 
 

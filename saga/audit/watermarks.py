@@ -7,10 +7,14 @@ that it has signed in a file, the log's watermark. Say the watermark has size 12
 One state folder may serve several logs, so a watermark's file is named ``<first leaf>.<address>.json``. The first leaf
 identifies a log, also after it was restored on another server. An empty log has only its address: it is behind if this
 machine has signed a head at that address, and otherwise it is new.
+
+A lock is taken long before its saga appends to the log. So the rows that sagas share have a watermark of their own,
+``<database>.revision``.
 """
 
 import uuid
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,6 +49,18 @@ class LogId(NamedTuple):
         return self.address == other.address
 
 
+class DatabaseRevision(NamedTuple):
+    """The columns of the ``DatabaseRow``."""
+
+    database_id: str
+    number: int
+
+    @property
+    def file_name(self) -> str:
+        """The name of its watermark. It is a digest, because stored data must not choose a path."""
+        return f"{sha256(self.database_id.encode())[:16]}.revision"
+
+
 class WatermarkStore:
     """The watermarks in a state folder: one for each log that its processes have written to."""
 
@@ -65,11 +81,19 @@ class WatermarkStore:
 
     def advance(self, log: LogId, head: TreeHead) -> None:
         """Keep a head that the log has committed."""
-        make_private_folder(self._folder)
-        # Renamed once it is complete, since another process may read it at any time.
-        new = self._folder / uuid.uuid4().hex
-        new.write_bytes(canonical_json(head))
-        new.replace(self._folder / f"{log.first_leaf}.{log.address}.json")
+        self._write(f"{log.first_leaf}.{log.address}.json", canonical_json(head))
+
+    def advance_revision(self, revision: DatabaseRevision) -> None:
+        """Keep a revision that the database has committed."""
+        self._write(revision.file_name, str(revision.number).encode())
+
+    def check_revision(self, new: DatabaseRevision) -> None:
+        """Raise ``AuditLogRewound`` if this machine has already committed the revision that a write is about to get."""
+        path = self._folder / new.file_name
+        # A power failure may leave an empty file.
+        with suppress(FileNotFoundError, ValueError):
+            if int(path.read_bytes()) >= new.number:
+                raise AuditLogRewound(datetime.fromtimestamp(path.stat().st_mtime, UTC))
 
     def check(self, connection: Connection) -> None:
         """Raise ``AuditLogRewound`` if the log lacks its watermark, and no later restore was declared.
@@ -93,6 +117,13 @@ class WatermarkStore:
         restore = connection.scalar(_LAST_RESTORE)
         if restore is None or AuditReceipt.model_validate_json(restore).time < watermark.time:
             raise AuditLogRewound(watermark.time)
+
+    def _write(self, name: str, content: bytes) -> None:
+        make_private_folder(self._folder)
+        # Renamed once it is complete, since another process may read it at any time.
+        new = self._folder / uuid.uuid4().hex
+        new.write_bytes(content)
+        new.replace(self._folder / name)
 
     def _read(self) -> dict[LogId, TreeHead]:
         watermarks: dict[LogId, TreeHead] = {}

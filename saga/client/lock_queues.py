@@ -1,15 +1,15 @@
 """Queues a process's calls that need the same lock, so that only the first few request it at a time.
 
-A lock lets one saga run at a time, however many Temporal could take. If 500 calls asked at once, they would only slow
-the lock's workflow down. As in that workflow, the timeout runs only while the queue is stalled::
+A lock lets one saga run at a time, however many Temporal could take. If 500 calls asked at once, they would only load
+Temporal and the database. As in the table of locks, the timeout runs only while the queue is stalled::
 
     call 9 arrives      call 3 is made      call 4 is made         the holder hangs           call 9 asks
           |-------------------|-------------------|------------------- lock_timeout -------------------|
 
-The call then asks with its ``lock_timeout`` used up. The lock's workflow refuses it at once, unless the
+The call then asks with its ``lock_timeout`` used up. It is refused at once, unless the
 lock has meanwhile moved on among the sagas of other processes.
 
-Only a saga without locks waits here. One that has a lock may be part of a deadlock, which the lock tables must see.
+Only a saga without locks waits here. One that has a lock may be part of a deadlock, which the table of locks must see.
 """
 
 import asyncio

@@ -1,11 +1,10 @@
 """Takes and releases the locks of a saga's steps, in whichever workflow runs or undoes them.
 
-The locks are in tables, which other workflows keep: one for each shard of the lock names (``saga/locks``). A saga
-asks a table through a local activity, and gets a lock that it has to wait for by a signal::
+The locks are rows in a table (``saga/locks``). A saga asks for them through a local activity, until it has them::
 
     request account:ada     response: "waiting, behind saga run-7"
     request it again        2 s later; the activity checks that run-7 still exists
-    signal: granted         run-7 has released the lock
+    request it again        on the signal that run-7 has released the lock; response: "granted"
 
 The second part of the module looks up ``once_per`` actions, whose names are locks too.
 """
@@ -17,20 +16,35 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import groupby
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, FailureError, is_cancelled_exception
+from temporalio.exceptions import (
+    ActivityError,
+    ApplicationError,
+    FailureError,
+    WorkflowAlreadyStartedError,
+    is_cancelled_exception,
+)
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activity_scheduling import despite_outage
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.locks.service import LOCK_RESPONSE, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
-from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse
+from countermand.saga.locks.messages import (
+    LOCK_IS_FREE,
+    RELEASE_LOCKS,
+    REQUEST_LOCKS,
+    LockRelease,
+    LockRequest,
+    LockResponse,
+    lock_owner,
+    probe_lock_owner,
+    user_digest,
+)
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.errors import ToolBusy, ToolRefused
-from countermand.saga.model.ids import StepId, saga_id_of
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, RetryActivityInput
+from countermand.saga.model.errors import NoDatabase, ToolBusy, ToolRefused
+from countermand.saga.model.ids import UNLOCK, StepId, saga_id_of
 from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.lock_names import (
     FIND_ACTION,
@@ -53,7 +67,12 @@ _HOLDER_CHECK_INTERVAL = timedelta(seconds=2)
 So a queue that moves gets no such requests, and one that stalls gets about as many as its first waiter sends.
 """
 
-_REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=5)
+_REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=2)
+
+_RELEASE_TIMEOUT = timedelta(seconds=3)
+"""How long an unavailable database, or a lost worker, may delay the end of a saga."""
+
+_UNANSWERED = LockResponse(state="unanswered")
 
 _FIND_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 
@@ -63,17 +82,17 @@ _NamesByStep = dict[str, tuple[str, ...]]
 
 @dataclass
 class _PendingLockRequest:
-    """A request for locks that a step waits for, and the table's latest response to it."""
+    """A request that a step waits for, its latest response, and whether a lock was released since it was sent."""
 
-    shard: str
     request: LockRequest
     step_no: int
-    response: LockResponse
+    response: LockResponse = _UNANSWERED
+    is_signalled: bool = False
 
     @property
     def is_decided(self) -> bool:
         """Whether the request was granted, or has lost a deadlock."""
-        return self.response.state != "waiting"
+        return self.response.state in {"granted", "deadlocked"}
 
 
 class StepLocks:
@@ -84,11 +103,8 @@ class StepLocks:
         self._released: set[SagaStep] = set()
         # The probe lock that each step holds or waits for; None once it is released.
         self._probe_locks: dict[SagaStep, str | None] = {}
-        # The requests that are being waited for, by their ids, and how many requests there have been in all.
+        # The requests that are being waited for, by their ids.
         self._open: dict[str, _PendingLockRequest] = {}
-        self._requests_made = 0
-        # By shard, the id of the table that granted its first lock. A release names it, so that a lost table shows.
-        self._tables: dict[str, str] = {}
         self._releasing: list[asyncio.Task[None]] = []
 
     @property
@@ -97,8 +113,7 @@ class StepLocks:
         waits: list[LockWait] = []
         for pending in self._open.values():
             response = pending.response
-            # No lock is named until the table has answered for the first time.
-            if response.state == "waiting" and response.lock:
+            if response.state == "waiting":
                 holder = saga_id_of(response.behind)
                 waits.append(
                     LockWait(step_no=pending.step_no, lock=response.lock, holder=holder, same_user=response.same_user)
@@ -114,46 +129,35 @@ class StepLocks:
             used: The part of ``within`` that the call has spent waiting in its own process.
 
         Raises:
-            ToolBusy: One other saga has kept a lock for ``within``, or this saga has to give way in a deadlock.
+            ToolBusy: One other saga has kept a lock for ``within``, this saga has to give way in a deadlock, or the
+                database is unavailable.
         """
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
             return
         call = wanted[0].call
-        left = max(within - used, timedelta())
-        workflow.set_signal_handler(LOCK_RESPONSE, self._receive)
+        names = {step.call.step_id: step.call.locks for step in wanted}
+        # A lock that this saga no longer needs could make the request look like a deadlock.
+        await workflow.wait_condition(self._has_delivered_releases)
 
-        request_ids: dict[str, str] = {}
+        request = _request_for(call, names, within).model_copy(update={"waited": used})
         try:
-            for shard, names in _by_shard(wanted).items():
-                request = _request_for(call, names, left=left, patience=within)
-                request_ids[shard] = request.id
-                response = await self._wait(shard, request, step_no=call.step_no, within=left)
-                _check_granted(response, call, within)
-                self._tables.setdefault(shard, response.table)
-                # The next shard gets only the time that this one has left over.
-                left = response.left or timedelta()
+            await self._wait(request, call)
         except (ToolBusy, asyncio.CancelledError):
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
             # and fails. A release by step would also free the locks that the saga itself took, before their undo.
-            for shard, request_id in request_ids.items():
-                self._open.pop(request_id, None)
-                self._send_release(shard, [request_id])
+            self._send_release(LockRelease(keys=(request.id,), at=workflow.now()))
             raise
         self._held.update(wanted)
         self._released.difference_update(wanted)
 
     def release(self, steps: Iterable[SagaStep]) -> None:
-        """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
-
-        The release is a signal, which Temporal sends only once it has stored the workflow task. So if the task that
-        commits the saga is lost with its worker, the locks are not released either.
-        """
+        """Release the locks of some steps, whichever workflow took them, or withdraw their requests."""
         locking = [step for step in steps if step.call.locks and step not in self._released]
         self._released.update(locking)
         self._held.difference_update(locking)
-        for shard, names_by_step in _by_shard(locking).items():
-            self._send_release(shard, names_by_step.keys())
+        if locking:
+            self._send_release(LockRelease(keys=tuple(step.call.step_id for step in locking), at=workflow.now()))
 
     def wants_probe_lock(self, name: str) -> bool:
         """Whether a step of this workflow holds a probe lock, or waits for it."""
@@ -168,16 +172,10 @@ class StepLocks:
             Until when a lookup may miss the effect of an earlier holder, if it may.
         """
         self._probe_locks[step] = name
-        workflow.set_signal_handler(LOCK_RESPONSE, self._receive)
-        owner = _probe_lock_owner(step)
-        request = _request_for(step.call, {owner: (name,)}, left=within, patience=within)
-        try:
-            response = await self._wait(
-                shard_of(name), request.model_copy(update={"owner": owner}), step_no=step.no, within=within
-            )
-        finally:
-            self._open.pop(request.id, None)
-        _check_granted(response, step.call, within)
+        owner = probe_lock_owner(step.call)
+        request = _request_for(step.call, {owner: (name,)}, within)
+        hidden_for = step.tool.timeout + step.tool.late_window(step.call)
+        response = await self._wait(request.model_copy(update={"owner": owner, "hidden_for": hidden_for}), step.call)
         return response.hidden_until
 
     def release_probe_lock(self, step: SagaStep, *, is_visible: bool = False) -> None:
@@ -192,107 +190,105 @@ class StepLocks:
         # Once a call is done, a late request with its key adds no effect.
         hidden_for = step.tool.visible_within if step.forward.outcome is CallOutcome.DONE else step.window
         hidden_until = {} if is_settled else {name: workflow.now() + hidden_for}
-        release = LockRelease(keys=(_probe_lock_owner(step),), at=workflow.now(), hidden_until=hidden_until)
-        self._releasing.append(asyncio.create_task(_release(shard_of(name), release)))
+        self._send_release(
+            LockRelease(keys=(probe_lock_owner(step.call),), at=workflow.now(), hidden_until=hidden_until)
+        )
 
     async def flush(self) -> None:
         """Wait until all releases are delivered."""
         while self._releasing:
             await uninterrupted(self._releasing.pop())
 
-    def _send_release(self, shard: str, keys: Iterable[str]) -> None:
-        """Start to release the requests or steps with these ids. ``flush`` waits for that."""
-        release = LockRelease(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
-        self._releasing.append(asyncio.create_task(_release(shard, release)))
+    def _send_release(self, release: LockRelease) -> None:
+        self._releasing.append(asyncio.create_task(_release(release)))
 
-    async def _wait(self, shard: str, request: LockRequest, *, step_no: int, within: timedelta) -> LockResponse:
-        """Ask for locks, and wait for the table's signal for as long as the table allows. Return the last response.
+    def _has_delivered_releases(self) -> bool:
+        return all(task.done() for task in self._releasing)
 
-        If the table does not answer, the wait lasts ``within``.
-        """
-        pending = _PendingLockRequest(shard, request, step_no, LockResponse(request=request.id, state="waiting"))
+    async def _wait(self, request: LockRequest, call: StepContext) -> LockResponse:
+        """Ask for locks until they are granted, and return the grant. Raises ``ToolBusy``."""
+        workflow.set_signal_handler(LOCK_IS_FREE, self._lock_is_free)
+        pending = _PendingLockRequest(request, call.step_no)
         self._open[request.id] = pending
-        self._requests_made += 1
-        await self._ask(pending)
-
-        # The table's clock counts, since a replay may advance this workflow's differently around a local activity.
-        left = within if pending.response.left is None else pending.response.left
-        while not pending.is_decided and left > timedelta():
-            await self._wait_for_grant(pending, left)
-            # The table gives more time if the lock has got another holder.
-            left = pending.response.left or timedelta()
-        del self._open[request.id]
+        try:
+            await _ask(pending)
+            # The time left comes from a response, since a replay may advance this workflow's clock differently around
+            # a local activity.
+            left = request.timeout if pending.response is _UNANSWERED else pending.response.left
+            while not pending.is_decided and left > timedelta():
+                await _wait_for_grant(pending, left)
+                # There is more time if the lock has got another holder.
+                left = pending.response.left
+        finally:
+            del self._open[request.id]
+        _check_granted(pending.response, call, request.timeout)
         return pending.response
 
-    async def _wait_for_grant(self, pending: _PendingLockRequest, within: timedelta) -> None:
-        """Wait until a request is decided, for up to ``within``.
-
-        The request is repeated now and then, because a holder that has ended without a release causes no signal.
-        """
-        timeout = asyncio.create_task(workflow.sleep(within, summary="waits for a lock"))
-
-        def is_over() -> bool:
-            return pending.is_decided or timeout.done()
-
-        try:
-            waited = timedelta()
-            while not is_over():
-                # Each request adds events to the history, so the pauses of a long wait grow.
-                first = _HOLDER_CHECK_INTERVAL * pending.response.place
-                pause = Backoff(first.total_seconds(), factor=1.25).after_waiting(waited)
-                waited += pause
-                await wait_until(is_over, within=pause, summary="checks the holder")
-                # This asks after the timeout too, so that a call is never refused for a holder that is gone.
-                if not pending.is_decided:
-                    await self._ask(pending)
-        finally:
-            timeout.cancel()
-
-    async def _ask(self, pending: _PendingLockRequest) -> None:
-        """Send a request to its table, for the first time or again, and record the response."""
-        # A workflow that has asked for no other lock can't be in a deadlock, so the activity need not look for one.
-        is_only = self._requests_made == 1
-        self._receive(await _send_request(pending.shard, pending.request, pending.step_no, is_only=is_only))
-
-    def _receive(self, response: LockResponse) -> None:
-        """Record a table's response or signal. They can race, so an older "waiting" must not replace a decision."""
-        pending = self._open.get(response.request)
-        if pending is not None and not pending.is_decided:
-            pending.response = response
+    def _lock_is_free(self, request_id: str) -> None:
+        if pending := self._open.get(request_id):
+            pending.is_signalled = True
 
 
-def _probe_lock_owner(step: SagaStep) -> str:
-    return f"{step.call.step_id}/probe"
-
-
-def _by_shard(steps: Iterable[SagaStep]) -> dict[str, _NamesByStep]:
-    """Group the steps' lock names by shard and step id. Shards are sorted, so that two calls can't deadlock."""
-    shards: dict[str, _NamesByStep] = {}
-    for step in steps:
-        for shard, names in groupby(sorted(step.call.locks, key=shard_of), key=shard_of):
-            names_by_step = shards.setdefault(shard, {})
-            names_by_step[step.call.step_id] = tuple(names)
-    return {shard: shards[shard] for shard in sorted(shards)}
-
-
-def _request_for(call: StepContext, names: _NamesByStep, *, left: timedelta, patience: timedelta) -> LockRequest:
-    """A new request for locks of one shard, on behalf of the saga of ``call``."""
+def _request_for(call: StepContext, names: _NamesByStep, timeout: timedelta) -> LockRequest:
+    """A new request for locks, on behalf of the saga of ``call``."""
     return LockRequest(
         id=str(workflow.uuid4()),
-        owner=f"{call.saga_id}:{call.execution}",
+        owner=lock_owner(call),
         workflow_id=workflow.info().workflow_id,
-        user=digest([call.principal.tenant, call.principal.user]),
+        user=user_digest(call.principal),
         steps=names,
         at=workflow.now(),
-        until=workflow.now() + left,
-        patience=patience,
+        timeout=timeout,
     )
+
+
+async def _wait_for_grant(pending: _PendingLockRequest, within: timedelta) -> None:
+    """Repeat a request until it is decided, for up to ``within``.
+
+    It is also repeated without a signal now and then, because a holder that has ended without a release sends none.
+    """
+    timeout = asyncio.create_task(workflow.sleep(within, summary="waits for a lock"))
+    try:
+        waited = timedelta()
+        while not pending.is_decided and not timeout.done():
+            # Each request adds events to the history, so the pauses of a long wait grow.
+            first = _HOLDER_CHECK_INTERVAL * pending.response.ahead
+            pause = Backoff(first.total_seconds(), factor=1.25).after_waiting(waited)
+            waited += pause
+            await wait_until(lambda: pending.is_signalled or timeout.done(), within=pause, summary="checks the holder")
+            # This asks after the timeout too, so that a call is never refused for a holder that is gone.
+            await _ask(pending)
+    finally:
+        timeout.cancel()
+
+
+async def _ask(pending: _PendingLockRequest) -> None:
+    """Send a request, for the first time or again, and record the response."""
+    pending.is_signalled = False
+    try:
+        pending.response = await run_local_activity(
+            REQUEST_LOCKS,
+            pending.request,
+            workflow.now(),
+            result_type=LockResponse,
+            activity_id=f"{LOCK}{pending.step_no}",
+            retry_policy=_REQUEST_RETRIES,
+        )
+    except FailureError as error:
+        if is_cancelled_exception(error):
+            raise asyncio.CancelledError from error
+        reason = error.cause or error
+        if isinstance(reason, ApplicationError) and reason.type == NoDatabase.__name__:
+            raise ToolBusy(reason.message) from error
+        pending.response = _UNANSWERED
 
 
 def _check_granted(response: LockResponse, call: StepContext, within: timedelta) -> None:
     """Raise ``ToolBusy`` unless the last response to a request grants it."""
     if response.state == "granted":
         return
+    if response.state == "unanswered":
+        raise ToolBusy("busy: the database of the locks is not available; try again later")
     # Only the log names the holder. A model reads the error, and the holder may be another user's saga.
     workflow_logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(response.behind))
     if response.state == "waiting":
@@ -300,32 +296,27 @@ def _check_granted(response: LockResponse, call: StepContext, within: timedelta)
     raise ToolBusy.deadlocked(response.lock)
 
 
-async def _send_request(shard: str, request: LockRequest, step_no: int, *, is_only: bool) -> LockResponse:
-    """Ask a table for locks. If it can't be reached, the request counts as waiting, and so is sent again later."""
+async def _release(release: LockRelease) -> None:
+    """Release locks with one activity. If it fails, a workflow that outlives this one retries it.
+
+    Not as a local activity: if the workflow task that commits a saga were lost, its rollback would have no locks.
+    """
     try:
-        return await run_local_activity(
-            REQUEST_LOCKS,
-            shard,
-            request,
-            is_only,
-            result_type=LockResponse,
-            activity_id=f"{LOCK}{step_no}",
-            retry_policy=_REQUEST_RETRIES,
+        await workflow.execute_activity(
+            RELEASE_LOCKS,
+            release,
+            start_to_close_timeout=_RELEASE_TIMEOUT,
+            retry_policy=RetryPolicy(maximum_attempts=1),
         )
-    except FailureError as error:
-        if is_cancelled_exception(error):
-            raise asyncio.CancelledError from error
-        return LockResponse(request=request.id, state="waiting", lock=min(request.names), behind="(unknown)")
-
-
-async def _release(shard: str, release: LockRelease) -> None:
-    """Signal a release to its table's workflow. If that is closed, an activity starts it with the signal."""
-    try:
-        await workflow.get_external_workflow_handle(shard).signal(RELEASE_LOCKS, release)
-    except FailureError:
-        # If the workflow can't be started either, a waiter releases the locks once this saga has ended.
-        with suppress(FailureError):
-            await run_local_activity(RELEASE_LOCKS, shard, release, retry_policy=_REQUEST_RETRIES)
+    except ActivityError:
+        # The run before a reset may have started it.
+        with suppress(WorkflowAlreadyStartedError):
+            await workflow.start_child_workflow(
+                RETRY_ACTIVITY,
+                RetryActivityInput(activity=RELEASE_LOCKS, args=(release,)),
+                id=f"{UNLOCK}{workflow.uuid4()}",
+                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+            )
 
 
 # ``once_per`` in a workflow: whether a call was made before, by this saga or by another.

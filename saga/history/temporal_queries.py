@@ -1,22 +1,21 @@
-"""Requests to Temporal: for a workflow that may not exist or is busy, for many at a time, and by search attributes."""
+"""Requests to Temporal: for a workflow that may not exist, for many at a time, and by search attributes."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from temporalio import workflow
 from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
-from temporalio.client import Client, RPCTimeoutOrCancelledError, WithStartWorkflowOperation
+from temporalio.client import Client, RPCTimeoutOrCancelledError
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.access import Scope, TenantScope
-from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
@@ -35,10 +34,6 @@ SAGA_DIGEST = SearchAttributeKey.for_keyword("SagaDigest")
 """The part of a saga's idempotency keys by which a completion finds the saga."""
 
 SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_DIGEST)
-
-
-_BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
-_BUSY_BACKOFF = Backoff(0.02, 1)
 
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
@@ -66,33 +61,6 @@ def unreachable_means(consequence: str) -> Generator[None]:
         if isinstance(error.__cause__, asyncio.CancelledError):
             raise error.__cause__ from None
         raise TemporalUnreachable(f"a request to Temporal has timed out. {consequence}") from error
-
-
-async def update_shared(
-    client: Client,
-    start: Callable[[], WithStartWorkflowOperation[Any, Any]],
-    update: workflow.UpdateMethodMultiParam[..., ResultT],
-    argument: object,
-) -> ResultT:
-    """Send an idempotent update to a workflow that many sagas share, and start that workflow unless it runs.
-
-    The update is repeated for as long as the workflow is too busy for it, so call this under a timeout. Temporal lets a
-    workflow have ten updates at a time. It also drops those of a workflow task that is to continue as new, if a signal
-    arrives during that task, and reports an "unexpected workflow task failure".
-    """
-    pauses = _BUSY_BACKOFF.seconds()
-    while True:
-        # Temporal's client can use a start operation only once.
-        operation = start()
-        try:
-            return await client.execute_update_with_start_workflow(update, argument, start_workflow_operation=operation)
-        except RPCError as error:
-            # The operation holds the error too; if that is never retrieved, Python prints a warning.
-            with suppress(RPCError):
-                await operation.workflow_handle()
-            if error.status not in _BUSY:
-                raise
-        await asyncio.sleep(next(pauses))
 
 
 async def bounded_gather(

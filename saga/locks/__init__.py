@@ -1,4 +1,4 @@
-"""Semantic locks: business keys that one saga at a time may change. A few workflows per namespace keep them.
+"""Semantic locks: business keys that one saga at a time may change. They are rows in the audit log's database.
 
-May import ``history`` and the layers below it.
+May import ``records`` and the layers below it.
 """

@@ -1,232 +1,196 @@
-"""A lock table: who holds what, and who is next. It knows nothing of Temporal.
+"""The table of locks: who holds what, and who is next. It knows nothing of Temporal.
 
-Each lock has a queue, in order of arrival, and a request gets its locks only when it is first in all of their queues::
+Each lock has a queue of rows, in order of arrival. A request is granted when it is first in all of its queues::
 
     saga A asks for x          granted
     saga B asks for x and y    waits for A
     saga C asks for y          waits for B, although y is free; otherwise B might never get both
+    saga A asks for y          refused: A would wait for B, which waits for A
 
-The steps of one saga share its locks, so a saga never waits for itself.
+The steps of one saga share its position in a queue, so a saga never waits for itself. No row ever gets ahead of
+another saga's. So a grant lasts until its rows are deleted, and only a new request can cause a deadlock.
 """
 
-from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-from pydantic import BaseModel, Field
+from sqlalchemy import ColumnElement, Connection, bindparam, delete, exists, func, insert, or_, select, update
+from sqlalchemy.orm import aliased
 
-from countermand.saga.model.lock_names import WaitForEdge
-from countermand.saga.model.types import FrozenModel
+from countermand.saga.audit.database import HiddenEffectRow, LockRow
+from countermand.saga.audit.entries import digest
+from countermand.saga.locks.messages import LockRelease, LockRequest, LockResponse
+from countermand.saga.records.statements import EPOCH, microseconds
 
-_TICK = 1e-6
-"""The least time between the arrivals of two requests, in seconds."""
+_MICROSECOND = timedelta(microseconds=1)
 
+_other = aliased(LockRow)
+_IS_BEHIND_OTHER = (_other.lock == LockRow.lock) & (_other.position < LockRow.position)
+_IS_FIRST = LockRow.lock.in_(bindparam("locks", expanding=True)) & ~exists().where(_IS_BEHIND_OTHER)
 
-class LockRequest(FrozenModel):
-    """Asks one table for the locks of some steps, all or none. Repeating it keeps its place in the queue.
-
-    Attributes:
-        id: Unique to one wait.
-        owner: The saga's execution. Its steps share its locks.
-        workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
-        steps: The names of the locks, by step key.
-        at: When it was made.
-        until: When it stops waiting, unless one of its locks gets another holder before.
-        patience: How long it waits for one holder.
-        user: A digest of the saga's tenant and user.
-        since: When it arrived, in Unix seconds.
-        granted: When it got its locks.
-    """
-
-    id: str
-    owner: str
-    workflow_id: str
-    steps: dict[str, tuple[str, ...]]
-    at: datetime
-    until: datetime
-    patience: timedelta = timedelta()
-    user: str = ""
-    since: float = 0
-    granted: datetime | None = None
-
-    @property
-    def names(self) -> list[str]:
-        """The names of all locks that it asks for."""
-        return sorted({name for names in self.steps.values() for name in names})
+# Each request runs these, and building a statement takes longer than running it.
+_QUEUE = select(LockRow.request, LockRow.step, LockRow.owner, LockRow.position).filter_by(lock=bindparam("lock"))
+_IS_QUEUED = select(exists().where(LockRow.request == bindparam("request")))
+_MARK_FIRST = (
+    update(LockRow)
+    .where(_IS_FIRST, LockRow.first_since.is_(None))
+    .values(first_since=bindparam("now"))
+    .returning(LockRow.workflow, LockRow.request)
+)
 
 
-class LockRelease(FrozenModel):
-    """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
+class Waiter(NamedTuple):
+    """A request that has become the first in a queue, and the workflow that waits for it."""
 
-    Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
-    ``hidden_until`` says, by the name of a probe lock, until when a lookup may miss the holder's effect.
-    """
-
-    keys: tuple[str, ...]
-    at: datetime
-    table: str = ""
-    hidden_until: dict[str, datetime] = Field(default_factory=dict[str, datetime])
-
-
-class LockResponse(FrozenModel):
-    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``.
-
-    Attributes:
-        table: The id of the table that has granted it.
-        hidden_until: In a grant, until when a lookup may miss the effect of an earlier holder.
-        same_user: Whether ``behind`` acts for the same user, who may then see its id.
-        place: Its place among the sagas that wait for that lock, from 1.
-        left: How long it may still wait; None if the table has not answered.
-        wait: Which sagas it waits for, to find deadlocks.
-        holds: The granted requests that block it, so that the asker can check that their sagas still exist.
-    """
-
+    workflow: str
     request: str
-    state: Literal["granted", "waiting", "deadlocked"]
-    table: str = ""
-    lock: str = ""
-    behind: str = ""
-    hidden_until: datetime | None = None
-    same_user: bool = False
-    place: int = 1
-    left: timedelta | None = None
-    wait: WaitForEdge | None = None
-    holds: tuple[LockRequest, ...] = ()
 
 
-class _QueuePosition(NamedTuple):
-    """A saga's position in the queue of one lock.
-
-    Attributes:
-        no: How many sagas are ahead of it.
-        ahead: The first request of the queue, and the one just before this saga; empty at the head of the queue.
-    """
-
-    no: int
-    ahead: list[LockRequest]
-
-
-class _BlockingRequest(NamedTuple):
-    """A request that is ahead of another one in the queue of a lock."""
+class Blocker(NamedTuple):
+    """A request of another saga that is first in a queue. The fields are columns of ``LockRow``."""
 
     lock: str
-    request: LockRequest
+    request: str
+    workflow: str
+    account: str
+    granted: bool
+    first_since: int
+    hidden_for: int
 
 
-class LockTable(BaseModel):
-    """Granted and waiting requests by id, in order of arrival. ``id`` stays the same until the table is lost."""
+_BLOCKERS = (
+    select(*LockRow.__table__.c[Blocker._fields])
+    .where(_IS_FIRST, LockRow.owner != bindparam("owner"))
+    .order_by(LockRow.granted.desc(), LockRow.first_since, LockRow.lock)
+)
 
-    id: str
-    holds: dict[str, LockRequest] = {}
-    waiting: dict[str, LockRequest] = {}
-    hidden_until: dict[str, datetime] = {}
 
-    def add(self, request: LockRequest, now: float) -> None:
-        """Queue a request, unless it is known."""
-        if request.id in self.holds or request.id in self.waiting:
-            return
-        # Requests of one workflow task have the same ``now``, but their times have to follow their order in the queue.
-        # The newest request of a deadlock gives way, and with a tie that could be one which another has queued behind.
-        since = now
-        for other in self.waiting.values():
-            since = max(since, other.since + _TICK)
-        self.waiting[request.id] = request.model_copy(update={"since": since})
+@dataclass(frozen=True)
+class LockTable:
+    """The locks of a namespace, within a transaction that excludes other writers. Every method can be repeated."""
 
-    def release(self, release: LockRelease) -> None:
-        """Drop the requests that a release names, and remove the steps that it names from other requests."""
-        self.hidden_until = {name: until for name, until in self.hidden_until.items() if until > release.at}
-        for name, until in release.hidden_until.items():
-            self.hidden_until[name] = max(until, self.hidden_until.get(name, until))
+    connection: Connection
+    namespace: str
 
-        keys = set(release.keys)
-        for requests in (self.holds, self.waiting):
-            affected = [request for request in requests.values() if request.at <= release.at]
-            for request in affected:
-                remaining = {step_id: names for step_id, names in request.steps.items() if step_id not in keys}
-                if request.id in keys or not remaining:
-                    del requests[request.id]
-                elif len(remaining) < len(request.steps):
-                    requests[request.id] = request.model_copy(update={"steps": remaining})
+    def request(self, request: LockRequest, now: datetime) -> tuple[LockResponse, Sequence[Blocker]]:
+        """Queue a request unless it would deadlock, and return its state with the requests that block it."""
+        is_new = not self.connection.scalar(_IS_QUEUED, {"request": request.id})
+        names = self.enqueue(request, now)
+        rows = self.connection.execute(_BLOCKERS, {"locks": [*names], "owner": request.owner})
+        blockers = [Blocker(*row) for row in rows]
+        if not blockers:
+            self.grant(request)
+            return LockResponse(state="granted", hidden_until=self._hidden_until(names)), ()
 
-    def advance(self) -> dict[str, LockResponse]:
-        """Grant what is free. Returns the state of every request that was waiting."""
-        positions = self._positions()
-        responses: dict[str, LockResponse] = {}
-        for request in list(self.waiting.values()):
-            blockers: list[_BlockingRequest] = []
-            furthest_position = 0
-            for name in request.names:
-                position = positions[name, request.owner]
-                blockers += [_BlockingRequest(name, other) for other in position.ahead]
-                furthest_position = max(furthest_position, position.no)
-
-            if blockers:
-                responses[request.id] = self._still_waiting(request, blockers, furthest_position)
-            else:
-                self.holds[request.id] = self.waiting.pop(request.id)
-                responses[request.id] = self.grant_of(request)
-        return responses
-
-    def grant_of(self, request: LockRequest) -> LockResponse:
-        """The response to a request that holds its locks."""
-        hidden_until = max(filter(None, map(self.hidden_until.get, request.names)), default=None)
-        return LockResponse(request=request.id, state="granted", table=self.id, hidden_until=hidden_until)
-
-    def _positions(self) -> dict[tuple[str, str], _QueuePosition]:
-        """Each saga's position in each queue, by lock name and saga. All of a saga's requests share that position.
-
-        A position names only two of the requests ahead of it. It waits for the others through the one just before it.
-        """
-        queues = defaultdict[str, list[LockRequest]](list)
-        positions: dict[tuple[str, str], _QueuePosition] = {}
-        for request in (*self.holds.values(), *self.waiting.values()):
-            for name in request.names:
-                if (name, request.owner) in positions:
-                    continue
-                queue = queues[name]
-                ahead = [queue[0], queue[-1]] if queue else []
-                positions[name, request.owner] = _QueuePosition(no=len(queue), ahead=ahead)
-                queue.append(request)
-        return positions
-
-    def _still_waiting(self, request: LockRequest, blockers: list[_BlockingRequest], position: int) -> LockResponse:
-        """The response to a request that is blocked. It names a saga that holds a lock, or else one that queues."""
-        holders = [blocker for blocker in blockers if blocker.request.id in self.holds]
-        shown = holders[0] if holders else blockers[0]
-        blocking_sagas = sorted({blocker.request.owner for blocker in blockers})
-        # One request may block several locks.
-        holds_by_id = {holder.request.id: holder.request for holder in holders}
-        return LockResponse(
-            request=request.id,
-            state="waiting",
-            lock=shown.lock,
-            behind=shown.request.workflow_id,
-            place=position,
-            same_user=shown.request.user == request.user,
-            wait=WaitForEdge(request.since, request.owner, tuple(blocking_sagas)),
-            holds=tuple(holds_by_id.values()),
+        shown = blockers[0]
+        is_deadlock = is_new and self._waits_for_itself(request.owner)
+        response = LockResponse(
+            state="deadlocked" if is_deadlock else "waiting",
+            lock=names[shown.lock],
+            behind=shown.workflow,
+            same_user=shown.account == request.user,
+            ahead=self._count_ahead(request),
+            left=_deadline_of(request, blockers) - now,
         )
+        if is_deadlock:
+            self._delete(LockRow.request == request.id, now)
+        return response, blockers
 
-    def extend_waits(self, now: datetime) -> None:
-        """Let each request wait for its ``patience`` from when one of its locks has last got another holder.
+    def enqueue(self, request: LockRequest, now: datetime) -> dict[str, str]:
+        """Add the rows that a request lacks. Returns the names of its locks, by their digests."""
+        names: dict[str, str] = {}
+        for step, locks in request.steps.items():
+            for name in locks:
+                lock = self.digest_of(name)
+                names[lock] = name
+                self._join_queue(lock, step, request)
+        self._mark_first(names, now)
+        return names
 
-        Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
-        """
-        for hold in self.holds.values():
-            if hold.granted is None:
-                self.holds[hold.id] = hold.model_copy(update={"granted": now})
+    def grant(self, request: LockRequest) -> None:
+        """Record that a request's call may have been made, so that its locks outlast its workflow."""
+        self.connection.execute(update(LockRow).filter_by(request=request.id).values(granted=True))
 
-        # A saga may hold a lock through several requests. It has been the holder since the first of them.
-        first_holds: dict[str, LockRequest] = {}
-        for hold in self.holds.values():
-            for name in hold.names:
-                first_holds.setdefault(name, hold)
+    def release(self, release: LockRelease) -> list[Waiter]:
+        """Delete the rows that a release names, and return the requests that are next."""
+        released = microseconds(release.at)
+        self.connection.execute(delete(HiddenEffectRow).where(HiddenEffectRow.until <= released))
+        for name, until in release.hidden_until.items():
+            self._hide(self.digest_of(name), microseconds(until))
 
-        for request in self.waiting.values():
-            holds = [first_holds[name] for name in request.names if name in first_holds]
-            grant_times = [hold.granted for hold in holds if hold.granted and hold.owner != request.owner]
-            if not grant_times:
-                continue
-            until = max(grant_times) + request.patience
-            if until > request.until:
-                self.waiting[request.id] = request.model_copy(update={"until": until})
+        is_named = or_(LockRow.request.in_(release.keys), LockRow.step.in_(release.keys))
+        return self._delete(is_named & (LockRow.requested <= released), release.at)
+
+    def drop(self, abandoned: Blocker, now: datetime) -> list[Waiter]:
+        """Delete a request that its saga has not released, unless it was granted since it was read."""
+        is_unchanged = (LockRow.request == abandoned.request) & (LockRow.granted == abandoned.granted)
+        if abandoned.granted and abandoned.hidden_for and self.connection.scalar(select(exists().where(is_unchanged))):
+            # Only its release could have said that its effect is visible.
+            self._hide(abandoned.lock, microseconds(now) + abandoned.hidden_for)
+        return self._delete(is_unchanged, now)
+
+    def digest_of(self, name: str) -> str:
+        """Stands for a lock in its rows. The name may contain a customer's data."""
+        return digest([self.namespace, name])
+
+    def _join_queue(self, lock: str, step: str, request: LockRequest) -> None:
+        queue = self.connection.execute(_QUEUE, {"lock": lock}).all()
+        if any((row.request, row.step) == (request.id, step) for row in queue):
+            return
+        positions = {row.owner: row.position for row in queue}
+        at_end = max(positions.values(), default=0) + 1
+        columns: dict[str, object] = {
+            "request": request.id,
+            "step": step,
+            "lock": lock,
+            "position": positions.get(request.owner, at_end),
+            "owner": request.owner,
+            "workflow": request.workflow_id,
+            "account": request.user,
+            "requested": microseconds(request.at),
+            "granted": False,
+            "hidden_for": request.hidden_for // _MICROSECOND,
+        }
+        self.connection.execute(insert(LockRow), columns)
+
+    def _delete(self, which: ColumnElement[bool], now: datetime) -> list[Waiter]:
+        freed = self.connection.scalars(delete(LockRow).where(which).returning(LockRow.lock)).all()
+        return self._mark_first(freed, now)
+
+    def _mark_first(self, locks: Collection[str], now: datetime) -> list[Waiter]:
+        """Record the time in the rows that have just become first in these queues, and return their requests."""
+        rows = self.connection.execute(_MARK_FIRST, {"locks": [*locks], "now": microseconds(now)})
+        return sorted({Waiter(*row) for row in rows})
+
+    def _count_ahead(self, request: LockRequest) -> int:
+        others = select(func.count(_other.owner.distinct())).join_from(LockRow, _other, _IS_BEHIND_OTHER)
+        return self.connection.execute(others.where(LockRow.request == request.id)).scalar_one()
+
+    def _waits_for_itself(self, owner: str) -> bool:
+        """Whether a saga is among those that wait for it, directly or through others."""
+        waiters = select(LockRow.owner).join(_other, _IS_BEHIND_OTHER)
+        reached = waiters.where(_other.owner == owner).cte(recursive=True)
+        reached = reached.union(waiters.join(reached, _other.owner == reached.c.owner))
+        return self.connection.execute(select(exists().where(reached.c.owner == owner))).scalar_one()
+
+    def _hide(self, lock: str, until: int) -> None:
+        self.connection.execute(insert(HiddenEffectRow), {"lock": lock, "until": until})
+
+    def _hidden_until(self, locks: Collection[str]) -> datetime | None:
+        until = self.connection.scalar(select(func.max(HiddenEffectRow.until)).where(HiddenEffectRow.lock.in_(locks)))
+        return EPOCH + until * _MICROSECOND if until else None
+
+
+def _deadline_of(request: LockRequest, blockers: Sequence[Blocker]) -> datetime:
+    """A request waits for its timeout from when one of its locks has last got another holder.
+
+    Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
+    """
+    # A saga may hold a lock through several requests. It has been the holder since the first of them.
+    held_since: dict[str, int] = {}
+    for blocker in blockers:
+        held_since.setdefault(blocker.lock, blocker.first_since)
+    last_moved = EPOCH + max(held_since.values()) * _MICROSECOND
+    return max(request.at - request.waited, last_moved) + request.timeout

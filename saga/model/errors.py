@@ -397,7 +397,7 @@ class AuditLogRewound(AuditError):
     """The database of the audit log and the records has gone back in time, as after a restore that was not declared.
 
     Attributes:
-        lost_until: When the newest receipt was signed that it is known to lack.
+        lost_until: The time of the newest write that it is known to lack.
     """
 
     def __init__(self, lost_until: datetime) -> None:

@@ -42,8 +42,8 @@ BATCH = "batch/"
 
 BATCH_TYPE = "BatchWorkflow"
 
-LIMITS = "limits/"
-"""``limits/<tenant>/<UTC day>`` counts a tenant's purchases of a day."""
+UNLOCK = "countermand/unlock/"
+"""``countermand/unlock/<random>`` releases locks once the database is available again."""
 
 REQUEST = "request/"
 """``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""

@@ -1,11 +1,11 @@
-"""The vocabulary of locks: their names, deadlocks, and the business actions of ``once_per``."""
+"""The vocabulary of locks: their names, and the business actions of ``once_per``."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from hashlib import sha256
 from itertools import islice, product
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from pydantic import JsonValue
 
@@ -106,35 +106,6 @@ def _shortened(name: str) -> str:
     if len(name) <= _MAX_LENGTH:
         return name
     return f"{name[:80]}…{sha256(name.encode(errors='replace')).hexdigest()[:32]}"
-
-
-# Finds deadlocks among sagas that wait for each other.
-
-
-class WaitForEdge(NamedTuple):
-    """A saga waits for other sagas, since a time in Unix seconds."""
-
-    since: float
-    saga_id: str
-    waits_for: tuple[str, ...]
-
-
-def loses_deadlock(wait: WaitForEdge, waits: Iterable[WaitForEdge]) -> bool:
-    """Return True if ``wait`` is the newest wait in a deadlock cycle, and so is the one that must give up.
-
-    Say A waits for B, and later B waits for A. Only older waits are followed, so B finds the cycle, and A does not.
-    """
-    older = [other for other in waits if other < wait]
-
-    # The sagas that this wait depends on, directly or through other waits.
-    reached = set(wait.waits_for)
-    while True:
-        size_before = len(reached)
-        for other in older:
-            if other.saga_id in reached:
-                reached.update(other.waits_for)
-        if len(reached) == size_before:
-            return wait.saga_id in reached
 
 
 # ``once_per``: a business action is a tool plus the values of some of its arguments. It takes effect only once.

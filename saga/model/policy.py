@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from datetime import timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from itertools import chain
 from operator import not_
@@ -88,6 +88,15 @@ class Limit(FrozenModel):
     def is_set(self) -> bool:
         """Whether the limit restricts anything."""
         return self.count is not None or self.money is not None
+
+
+class ReserveLimit(FrozenModel):
+    """Count a purchase against its tenant's limit for a day (UTC). The undo gets ``spent`` if the purchase remains."""
+
+    day: date
+    price: Money
+    limit: Limit
+    spent: bool = Field(default=False, exclude_if=not_)
 
 
 class Limits(FrozenModel):

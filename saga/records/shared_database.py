@@ -1,23 +1,30 @@
 """Transactions on the rows that all processes of a namespace share, such as locks and daily limits.
 
 These rows are in the audit log's database. Callers conclude from a missing row that a lock is free, which is wrong in a
-database that was set back to a backup. So every transaction first checks the log's watermark.
+database that was set back to a backup. So each write raises the database's revision, each machine keeps the last one
+that it has committed, and a database with an earlier one is refused (``saga/audit/watermarks.py``).
 """
 
 import asyncio
+import time
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, insert, update
 from temporalio.client import Client, Interceptor
 
-from countermand.saga.audit.watermarks import WatermarkStore
+from countermand.saga.audit.database import DatabaseRow
+from countermand.saga.audit.watermarks import DatabaseRevision, WatermarkStore
 from countermand.saga.model.errors import NoDatabase
 from countermand.saga.storage.database import reading, writing
 
 T = TypeVar("T")
+
+_NEXT_REVISION = (
+    update(DatabaseRow).values(revision=DatabaseRow.revision + 1).returning(DatabaseRow.id, DatabaseRow.revision)
+)
 
 
 class SharedDatabase(Interceptor):
@@ -43,19 +50,51 @@ class SharedDatabase(Interceptor):
 
     async def read(self, query: Callable[[Connection], T]) -> T:
         """Run a function on one snapshot of the database."""
-        return await asyncio.wrap_future(self._readers.submit(self._run, reading, query))
+        return await asyncio.wrap_future(self._readers.submit(self._read, query))
 
     async def write(self, change: Callable[[Connection], T]) -> T:
         """Run a function while no other process writes, and commit. It may commit after its caller was cancelled."""
-        return await asyncio.wrap_future(self._writer.submit(self._run, writing, change))
+        return await asyncio.wrap_future(self._writer.submit(self._write, change))
 
-    def _run(
-        self, transaction: Callable[[Engine], AbstractContextManager[Connection]], function: Callable[[Connection], T]
-    ) -> T:
-        with transaction(self._engine()) as connection:
-            if self._watermarks is not None:
+    async def identify(self) -> str:
+        """Return the database's id, which its backups have too."""
+        return (await self.write(_next_revision)).database_id
+
+    async def declare_restored(self) -> str:
+        """Let all machines use the database again, although it has lost writes. Returns its id."""
+
+        def skip_lost_revisions() -> None:
+            with writing(self._engine()) as connection:
+                # A write takes longer than a microsecond, so no machine has seen this revision.
+                connection.execute(update(DatabaseRow).values(revision=time.time_ns() // 1000))
+
+        await asyncio.to_thread(skip_lost_revisions)
+        return await self.identify()
+
+    def _read(self, query: Callable[[Connection], T]) -> T:
+        with reading(self._engine()) as connection:
+            if self._watermarks:
                 self._watermarks.check(connection)
-            return function(connection)
+            return query(connection)
+
+    def _write(self, change: Callable[[Connection], T]) -> T:
+        with writing(self._engine()) as connection:
+            revision = _next_revision(connection)
+            if self._watermarks:
+                self._watermarks.check(connection)
+                self._watermarks.check_revision(revision)
+            result = change(connection)
+        if self._watermarks:
+            self._watermarks.advance_revision(revision)
+        return result
+
+
+def _next_revision(connection: Connection) -> DatabaseRevision:
+    if row := connection.execute(_NEXT_REVISION).first():
+        return DatabaseRevision(*row)
+    first = DatabaseRevision(uuid.uuid4().hex, 1)
+    connection.execute(insert(DatabaseRow).values(id=first.database_id, revision=first.number))
+    return first
 
 
 def database_of(client: Client) -> SharedDatabase:

@@ -45,10 +45,14 @@ from countermand.saga.history.temporal_queries import (
     initial_state,
     owner_in,
 )
+from countermand.saga.locks.activities import restore_locks
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
 from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, saga_id_of
-from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaState
-from countermand.saga.model.types import ANONYMOUS, FrozenModel, SagaOptions, StepContext
+from countermand.saga.model.policy import ReserveLimit
+from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, SagaOptions, StepContext
+from countermand.saga.records.reservations import Reservation
 from countermand.saga.records.store import append_closed, records_of
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
 from countermand.saga.recovery.saga_reader import workflows_of
@@ -226,6 +230,10 @@ async def _hold(client: Client, saga_id: str) -> None:
     from_record = closed.steps if closed else ()
     by_identity = {_identity(step): step for step in (*from_record, *recorded, *handed_over, placeholder)}
     steps = sorted(by_identity.values(), key=lambda step: step.no)
+    await _restore_reservations(client, recorded)
+    for step in steps:
+        if step.in_effect:
+            await restore_locks(client, step)
 
     start = ResidualsInput(
         saga_id=saga_id,
@@ -243,6 +251,15 @@ async def _hold(client: Client, saga_id: str) -> None:
         search_attributes=attributes,
         memo={RESTORED: True},
     )
+
+
+async def _restore_reservations(client: Client, steps: Collection[RecordedStep]) -> None:
+    """Bring the daily limits up to date with a saga's steps, in a database that may be older than they are."""
+    for step in steps:
+        if step.tool == RESERVE_LIMIT:
+            is_free = step.outcome is CallOutcome.REFUSED or step.compensation is CompensationStatus.DONE
+            reservation = Reservation(client, step.call, ReserveLimit.model_validate(step.args))
+            await reservation.set_counted(counted=not is_free)
 
 
 def _identity(step: RecordedStep) -> tuple[str, str]:
@@ -289,7 +306,7 @@ async def _steps_received_in(client: Client, event: HistoryEvent) -> Collection[
 
 
 async def append_lost(client: Client, log: AuditLog) -> int:
-    """Append what Temporal still has of the sagas that a restored log lacks, with their records and their claims.
+    """Append what Temporal still has of the sagas that a restored log lacks, with their records, claims and purchases.
 
     Returns the number of those sagas. The log ignores entries that it has, so this can be repeated.
     """
@@ -301,6 +318,7 @@ async def append_lost(client: Client, log: AuditLog) -> int:
         is_up_to_date = record is not None and record.state == run.typed_search_attributes.get(SAGA_STATE)
         if is_up_to_date:
             continue
+        await _restore_reservations(client, await all_steps(client, saga_id_of(run.id)))
         async for payloads in scheduled_appends(client, run):
             entries, closed = await client.data_converter.decode(payloads, _APPEND_ARGUMENTS)
             build = await _build_of(client, run)

@@ -5,17 +5,18 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 
+from countermand.saga.locks.messages import RELEASE_LOCKS
 from countermand.saga.model.default_timeouts import APPEND, HOLD_LATE, RETRY_ACTIVITY, SEND, RetryActivityInput
 from countermand.saga.model.ids import AUDIT, saga_id_of
 from countermand.saga.notifications import Notification, notify, this_hour
 
-_ATTEMPT_SECONDS = {APPEND: 30, HOLD_LATE: 60, SEND: 120}
+_ATTEMPT_SECONDS = {APPEND: 30, RELEASE_LOCKS: 10, HOLD_LATE: 60, SEND: 120}
 _ALERT_AFTER_SECONDS = 60
 
 
 @workflow.defn(name=RETRY_ACTIVITY)
 class RetryActivity:
-    """Appends a saga's entries to the audit log, hands a late result to its residuals, or sends a notification."""
+    """Appends to the audit log, releases locks, hands a late result to its residuals, or sends a notification."""
 
     @workflow.run
     async def run(self, retry: RetryActivityInput) -> None:

@@ -46,8 +46,6 @@ WORKFLOW_TYPES = (
     "CompletionDelivery",
     "GraphTurn",
     "Janitor",
-    "LimitsWorkflow",
-    "LocksWorkflow",
     "ResidualsWorkflow",
     RETRY_ACTIVITY,
     "RevocationCheck",

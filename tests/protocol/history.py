@@ -14,7 +14,7 @@ from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
 from countermand.saga.history.steps import RecordedStep, completion_in, decode, recorded_steps, scheduled_event_id
 from countermand.saga.history.temporal_queries import SAGA_STATE
-from countermand.saga.locks.table import LockResponse
+from countermand.saga.locks.messages import LockResponse
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,

@@ -354,7 +354,7 @@ class StepCall:
         if not self._tool.locks or self._record.done:
             return ()
         if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
-            # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock tables can see.
+            # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock table can see.
             return ()
         return lock_names(
             self._tool.locks, recorded_arguments(self._invocation), transaction.saga_client.start.principal

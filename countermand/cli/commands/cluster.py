@@ -49,6 +49,7 @@ from countermand.saga.model.user_accounts import has_issuer
 from countermand.saga.recovery.backup_restore import append_lost, check_no_workers, hold_everything
 from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
+from countermand.saga.recovery.namespace_database import adopt_database
 from countermand.saga.recovery.stuck import stranded_steps
 from countermand.servers.access.users import AuthenticatedUser, UserRole, account_of, is_id, tenant_of, token_hash
 from countermand.settings import Settings, SettingsInvalid
@@ -208,6 +209,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
             # explains that gap. ``RESTORES`` takes the place of a saga's id.
             entry = RestoreEntry(seq=1, time=datetime.now(UTC), actor=f"operator:{operator}")
             await asyncio.to_thread(log.append, RESTORES, [entry])
+            await adopt_database(client)
             print_progress("Looking for sagas that Temporal has and the log lacks")
             appended = await append_lost(client, log)
         held = await hold_everything(client)
@@ -224,7 +226,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         return 0
     lines = [
         f"The restore is in the audit log. Held for a person: {counted(len(held.sagas), 'saga')}.",
-        f"Appended again from Temporal, with their claims of once_per: {counted(appended, 'saga')}.",
+        f"Appended again from Temporal, with their claims and purchases: {counted(appended, 'saga')}.",
         *(f"  held: {saga_id}" for saga_id in held.sagas),
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
         "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",

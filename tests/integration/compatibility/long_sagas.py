@@ -28,7 +28,6 @@ from countermand import (
 from countermand.operations import StepCompletion, complete
 from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import if_found
-from countermand.saga.locks.service import shard_of
 from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.retry_activity import RetryActivity
@@ -130,7 +129,7 @@ async def locks(sagas: Countermand, name: str) -> list[str]:
         waiter = asyncio.create_task(_run(sagas, _plan("take_seat:1A"), name))
         await until(waits)
     assert (await waiter).state == "committed"
-    return [name, holder.id, shard_of("seat:1A")]
+    return [name, holder.id]
 
 
 async def graph_messages(sagas: Countermand, session: str) -> list[str]:
@@ -169,7 +168,7 @@ async def daily_limit(sagas: Countermand, name: str) -> list[str]:
     """The second purchase is over the tenant's limit, so the reservation of the first is released."""
     policy = Policy(limits=Limits(day=Limit(count=1)))
     await _run(sagas, _plan("buy_ticket:opera", "buy_ticket:ballet").model_copy(update={"policy": policy}), name)
-    return [name, *await _ids_of(await sagas.client(), "LimitsWorkflow")]
+    return [name]
 
 
 async def janitor(sagas: Countermand, name: str) -> list[str]:

@@ -1,12 +1,12 @@
 """The surroundings of simulated workflows: a namespace in virtual time, and workers that may be lost."""
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, TypeVar
 from uuid import NAMESPACE_OID, uuid5
 
 from google.protobuf.message import Message
+from sqlalchemy import Connection
 from temporalio.bridge.proto.workflow_activation import WorkflowActivation, WorkflowActivationJob
 from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActivity
 from temporalio.client import Client, Interceptor
@@ -14,25 +14,28 @@ from temporalio.service import ConnectConfig, ServiceClient
 from typing_extensions import override
 
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.locks.service import RELEASE_LOCKS, REQUEST_LOCKS, SHARDS, LockService
-from countermand.saga.locks.table import LockTable
+from countermand.saga.locks.activities import release_locks, request_locks
+from countermand.saga.locks.messages import RELEASE_LOCKS, REQUEST_LOCKS
 from countermand.saga.model.default_timeouts import HOLD_LATE
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.recovery.completion_delivery import hold_late_result
 from tests.integration.simulation.attempts import CONVERTER, Activities, UnreliableActivity, Workers
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.workflow import CachedWorkflow, replayed
 from tests.support.plans import Plan, PlannedSaga
+from tests.support.sagas.locks import database_in_memory
 from tests.support.temporal.activations import run_turns
 from tests.support.temporal.history import Turn, WorkflowTask
 from tests.support.temporal.namespace import Namespace, WorkflowService
 from tests.support.temporal.workflow_run import Start, WorkflowRun
 
+T = TypeVar("T")
 MessageT = TypeVar("MessageT", bound=Message)
 
 
 class UnreliableCluster(Namespace):
-    """Runs sagas, their residuals and the lock tables.
+    """Runs sagas and their residuals.
 
     The worker that has completed a run's last workflow task has the workflow in its memory.
 
@@ -48,7 +51,9 @@ class UnreliableCluster(Namespace):
     ) -> None:
         super().__init__("default")
         self.client = Client(
-            _Connection(self), data_converter=CONVERTER, interceptors=[ToolsetInterceptor(tools), *interceptors]
+            _Connection(self),
+            data_converter=CONVERTER,
+            interceptors=[ToolsetInterceptor(tools), _SlowDatabase(faults), *interceptors],
         )
         self._tools = tools
         self._faults = faults
@@ -56,8 +61,7 @@ class UnreliableCluster(Namespace):
         self._cached: dict[WorkflowRun, CachedWorkflow] = {}
 
     def _activities(self) -> Activities:
-        locks = _ServedLocks()
-        shared = {REQUEST_LOCKS: locks.request, RELEASE_LOCKS: locks.release, HOLD_LATE: hold_late_result}
+        shared = {REQUEST_LOCKS: request_locks, RELEASE_LOCKS: release_locks, HOLD_LATE: hold_late_result}
         return activities_of(self._tools.values()) | shared
 
     def start_saga(self, saga_id: str, plan: Plan, *, cancelled_after: float | None) -> WorkflowRun:
@@ -85,13 +89,6 @@ class UnreliableCluster(Namespace):
     @override
     def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
         return UnreliableActivity(command, run.start.workflow_id, self._workers, self.client, self._faults)
-
-    @override
-    def start(self, start: Start) -> WorkflowRun | None:
-        if start.workflow_id in SHARDS and self.find(start.workflow_id) is None:
-            # As in a namespace that is in use, it need not search its earlier runs for a table.
-            start = replace(start, arguments=CONVERTER.payload_converter.to_payloads([LockTable(id="table")]))
-        return super().start(start)
 
     @override
     def new_run_id(self, workflow_id: str) -> str:
@@ -133,12 +130,18 @@ class UnreliableCluster(Namespace):
         return replayed(run, self._tools, task.earlier)
 
 
-class _ServedLocks(LockService):
-    """Starts no worker for the lock workflows, since the cluster runs them."""
+class _SlowDatabase(SharedDatabase):
+    """Runs transactions on the event loop, whose virtual time would not wait for a thread."""
+
+    def __init__(self, faults: Faults) -> None:
+        engine = database_in_memory()
+        super().__init__(lambda: engine)
+        self._faults = faults
 
     @override
-    def _ensure_worker(self, client: Client) -> Client:
-        return client
+    async def write(self, change: Callable[[Connection], T]) -> T:
+        await asyncio.sleep(self._faults.delay())
+        return self._write(change)
 
 
 class _Connection(ServiceClient):

@@ -21,7 +21,6 @@ from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
-from countermand.saga.locks.service import LocksWorkflow
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.retry_activity import RetryActivity
 from tests.integration.simulation.attempts import CONVERTER
@@ -29,7 +28,7 @@ from tests.support.plans import PlannedSaga
 from tests.support.temporal.history import Turn
 from tests.support.temporal.workflow_run import WorkflowRun
 
-_WORKFLOWS = {each.__name__: each for each in (PlannedSaga, ResidualsWorkflow, LocksWorkflow, RetryActivity)}
+_WORKFLOWS = {each.__name__: each for each in (PlannedSaga, ResidualsWorkflow, RetryActivity)}
 
 
 class CachedWorkflow:

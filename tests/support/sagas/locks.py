@@ -1,25 +1,46 @@
-"""What the workflows of the locks know."""
+"""The rows of the locks."""
 
+import atexit
+from functools import cache
+
+from sqlalchemy import Engine, StaticPool, create_engine, delete, select
 from temporalio.client import Client
 
-from countermand.saga.history.temporal_queries import if_found
-from countermand.saga.locks.service import SHARDS, LocksWorkflow, shard_of
-from countermand.saga.locks.table import LockRelease, LockRequest
+from countermand import Principal
+from countermand.saga.audit.database import HiddenEffectRow, LockRow, LogTables
+from countermand.saga.locks.messages import user_digest
+from countermand.saga.locks.table import LockTable
+from countermand.saga.records.shared_database import database_of
 
 
-async def locks_in_use(client: Client) -> set[str]:
-    """The names that are held or waited for."""
-    return {name for request in await _requests(client) for name in request.names}
+async def queue_of(client: Client, name: str) -> list[str]:
+    """The workflows that hold a lock or wait for it, in order."""
+    query = select(LockRow.workflow).order_by(LockRow.position)
+    return await database_of(client).read(
+        lambda connection: [
+            *connection.scalars(query.filter_by(lock=LockTable(connection, client.namespace).digest_of(name)))
+        ]
+    )
 
 
-async def lose_locks(client: Client, prefix: str) -> None:
-    """Drop the locks whose names have a prefix, as the loss of their table would."""
-    for request in await _requests(client):
-        if request.names[0].startswith(prefix):
-            release = LockRelease(keys=(request.id,), at=request.at)
-            await client.get_workflow_handle(shard_of(request.names[0])).signal(LocksWorkflow.release, release)
+async def lose_locks(client: Client, user: Principal) -> None:
+    """Delete the rows of a user's locks."""
+    await database_of(client).write(
+        lambda connection: connection.execute(delete(LockRow).filter_by(account=user_digest(user)))
+    )
 
 
-async def _requests(client: Client) -> list[LockRequest]:
-    tables = [await if_found(client.get_workflow_handle(shard).query(LocksWorkflow.table)) for shard in SHARDS]
-    return [request for table in tables if table for request in (*table.holds.values(), *table.waiting.values())]
+def database_in_memory() -> Engine:
+    """A database without locks, until the next call. It is reused, since SQLAlchemy compiles anew for each engine."""
+    with _engine().begin() as connection:
+        connection.execute(delete(LockRow))
+        connection.execute(delete(HiddenEffectRow))
+    return _engine()
+
+
+@cache
+def _engine() -> Engine:
+    engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
+    atexit.register(engine.dispose)
+    LogTables.metadata.create_all(engine)
+    return engine

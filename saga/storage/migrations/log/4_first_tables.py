@@ -43,6 +43,53 @@ def upgrade() -> None:
         sa.UniqueConstraint("saga", "n"),
     )
     op.create_table(
+        "saga_locks",
+        sa.Column("request", sa.Text(), nullable=False),
+        sa.Column("step", sa.Text(), nullable=False),
+        sa.Column("lock", sa.String(length=128), nullable=False),
+        sa.Column("position", sa.BigInteger(), nullable=False),
+        sa.Column("owner", sa.Text(), nullable=False),
+        sa.Column("workflow", sa.Text(), nullable=False),
+        sa.Column("account", sa.String(length=128), nullable=False),
+        sa.Column("requested", sa.BigInteger(), nullable=False),
+        sa.Column("first_since", sa.BigInteger(), nullable=True),
+        sa.Column("granted", sa.Boolean(), nullable=False),
+        sa.Column("hidden_for", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("request", "step", "lock"),
+    )
+    op.create_index(op.f("ix_saga_locks_owner"), "saga_locks", ["owner"], unique=False)
+    op.create_index(op.f("ix_saga_locks_step"), "saga_locks", ["step"], unique=False)
+    op.create_index("saga_locks_by_position", "saga_locks", ["lock", "position"], unique=False)
+    op.create_table(
+        "saga_hidden_effects",
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), nullable=False),
+        sa.Column("lock", sa.String(length=128), nullable=False),
+        sa.Column("until", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+    )
+    op.create_index(op.f("ix_saga_hidden_effects_lock"), "saga_hidden_effects", ["lock"], unique=False)
+    op.create_index(op.f("ix_saga_hidden_effects_until"), "saga_hidden_effects", ["until"], unique=False)
+    op.create_table(
+        "daily_totals",
+        sa.Column("day", sa.Date(), nullable=False),
+        sa.Column("scope", sa.String(length=128), nullable=False),
+        sa.Column("total", sa.LargeBinary(), nullable=False),
+        sa.PrimaryKeyConstraint("day", "scope"),
+    )
+    op.create_table(
+        "daily_reservations",
+        sa.Column("day", sa.Date(), nullable=False),
+        sa.Column("key", sa.String(length=128), nullable=False),
+        sa.Column("counted", sa.Boolean(), nullable=False),
+        sa.PrimaryKeyConstraint("day", "key"),
+    )
+    op.create_table(
+        "countermand_database",
+        sa.Column("id", sa.String(length=32), nullable=False),
+        sa.Column("revision", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+    )
+    op.create_table(
         "payload_key_rotations",
         sa.Column("key_id", sa.String(length=16), nullable=False),
         sa.Column("since", sa.LargeBinary(), nullable=False),

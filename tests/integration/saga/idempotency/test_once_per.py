@@ -232,7 +232,7 @@ async def test_an_open_saga_keeps_its_action_even_without_its_lock(
     await agent.ainvoke(GO, THREAD, interrupt_after=["tools"])
 
     assert "busy: once:book:" in _refusal(impatient, ada, desk.book, "seat")
-    await lose_locks(await impatient.client(), "once:book:")
+    await lose_locks(await impatient.client(), ada)
     assert "busy: the outcome" in _refusal(impatient, ada, desk.book, "seat")
 
     await agent.ainvoke(None, THREAD)

@@ -17,7 +17,7 @@ from temporalio.common import RetryPolicy
 from temporalio.worker import Worker
 
 from countermand import Countermand, SagaState, Toolset, compensable
-from countermand.saga.locks.service import LAST_TABLE, REQUEST_LOCKS
+from countermand.saga.locks.messages import REQUEST_LOCKS
 from countermand.saga.model.local_activities import attempt_timeout, run_local_activity
 from tests.support.own_graphs import REAL_TEMPORAL, Scripted, simulated_settings
 from tests.support.temporal.workflow_run import WorkflowRun
@@ -68,7 +68,7 @@ async def test_locks_and_chats_start_no_leaking_timer(scheduled: list[ScheduleLo
         turn = await sagas.chat(sagas.serve(sagas.wrap(agent), name="editor")).asay("go")
 
     assert turn.saga.state is SagaState.COMMITTED
-    assert {command.activity_type for command in scheduled} >= {REQUEST_LOCKS, LAST_TABLE}
+    assert {command.activity_type for command in scheduled} >= {REQUEST_LOCKS}
     assert [command.activity_type for command in scheduled if command.HasField("start_to_close_timeout")] == []
 
 

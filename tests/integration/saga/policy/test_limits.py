@@ -1,27 +1,21 @@
 """Orders stay within the limits of a saga, a session, and a tenant's day, also under concurrency."""
 
 import asyncio
+import uuid
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
 from countermand import Limits, Policy, SagaState
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.saga.model.ids import LIMITS, RECOVER
-from countermand.saga.model.policy import Limit, Money
-from countermand.saga.model.types import CallOutcome, JsonObject
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.policy import Limit, Money, ReserveLimit
+from countermand.saga.model.types import CallOutcome, JsonObject, Principal, StepContext
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.policy.daily_limits import (
-    LimitsInput,
-    LimitsWorkflow,
-    ReservationRequest,
-    ReservationResult,
-    ReservationState,
-    reserve,
-)
 from countermand.saga.policy.limits import StepExpense, purchases_in
+from countermand.saga.records.reservations import Reservation
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
@@ -39,10 +33,24 @@ def usd(amount: int) -> Limit:
     return Limit(money=Money(amount=amount, currency="usd"))
 
 
-async def count_reservations(env: DemoEnv, tenant: str) -> int:
-    """The number of reservations in the tenant's daily limit."""
-    day = env.client.get_workflow_handle_for(LimitsWorkflow.run, f"{LIMITS}{tenant}/{datetime.now(UTC).date()}")
-    return len(await day.query(LimitsWorkflow.held))
+def today() -> date:
+    return datetime.now(UTC).date()
+
+
+def reservation(env: DemoEnv, limit: Limit, price: str = "1.00 USD") -> Reservation:
+    """A new purchase of the test's tenant."""
+    name = uuid.uuid4().hex
+    call = StepContext(saga_id=name, step_no=1, key=name, principal=Principal(tenant=env.task_queue))
+    return Reservation(env.client, call, ReserveLimit(day=today(), price=Money.model_validate(price), limit=limit))
+
+
+async def count_reservations(env: DemoEnv) -> int:
+    """The number of purchases that count against the tenant's day: the highest limit that allows no further one."""
+    count = 0
+    while await (probe := reservation(env, Limit(count=count + 1))).take(today()):
+        count += 1
+    await probe.set_counted(counted=False)
+    return count
 
 
 @pytest.mark.parametrize(
@@ -68,13 +76,9 @@ async def test_an_order_above_a_limit_is_refused_with_the_reason(
 async def test_a_reservation_long_after_its_day_is_refused(
     saga_env: DemoEnv,
 ) -> None:
-    long_ago = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date() - timedelta(days=4))
-    wanted = ReservationRequest(key="late:1", price=Money(amount=1, currency="usd"), limit=Limit(count=10))
+    refusal = await reservation(saga_env, Limit(count=10)).take(today() + timedelta(days=3))
 
-    made = await reserve(saga_env.client, long_ago, wanted, task_queue=saga_env.task_queue)
-
-    assert made.place is ReservationState.FULL
-    assert "is closed: try again" in made.reason
+    assert "is closed: try again" in refusal
 
 
 async def test_an_order_within_its_limits_is_placed(saga_env: DemoEnv) -> None:
@@ -105,7 +109,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
     results = await asyncio.gather(*(turn.result() for turn in turns))
 
     assert await active_kinds(saga_env) == ["payment"] * allowed
-    assert await count_reservations(saga_env, tenant) == allowed
+    assert await count_reservations(saga_env) == allowed
     refused = [result.text for result in results if result.ending is not TurnOutcome.COMMITTED]
     assert len(refused) == ordered - allowed
     assert [text for text in refused if f"the limit of {allowed} purchases on" not in text] == []
@@ -115,7 +119,7 @@ async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> No
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     await saga_env.world.fault("payments.capture", "http_503", retry_after_s=3600)
     failed = await (await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)).result()
-    left = await count_reservations(saga_env, tenant)
+    left = await count_reservations(saga_env)
     await saga_env.world.clear_faults()
 
     placed = await (await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)).result()
@@ -129,13 +133,13 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
     fault = await saga_env.world.fault("payments.capture", "hang")
     turn = await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)
     await until(lambda: saga_env.world.fired(fault))
-    before = await count_reservations(saga_env, tenant)
+    before = await count_reservations(saga_env)
 
     await turn.terminate("a mistake")
     await recover(saga_env.client, turn.id, saga_env.options)
     await saga_env.client.get_workflow_handle(f"{RECOVER}{turn.id}").result()
 
-    assert (before, await count_reservations(saga_env, tenant)) == (1, 0)
+    assert (before, await count_reservations(saga_env)) == (1, 0)
     assert await saga_env.world.active_effects() == []
 
 
@@ -161,28 +165,20 @@ async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, scr
 
 
 async def test_amounts_in_other_currencies_are_not_added(saga_env: DemoEnv) -> None:
-    day = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date())
-    euros = ReservationRequest(key="a:1", price=Money(amount=900, currency="eur"), limit=Limit(count=5))
-    dollars = ReservationRequest(key="b:1", price=Money(amount=100, currency="usd"), limit=usd(100))
-
-    taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in (euros, dollars)]
-
-    assert [one.place for one in taken] == [ReservationState.HELD, ReservationState.HELD]
+    assert not await reservation(saga_env, Limit(count=5), "9.00 EUR").take(today())
+    assert not await reservation(saga_env, usd(100)).take(today())
+    assert "leaves 0.00 USD" in await reservation(saga_env, usd(100)).take(today())
 
 
-async def test_a_day_with_more_purchases_than_a_payload_holds_counts_them_all(saga_env: DemoEnv) -> None:
-    day, cent = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date()), Money(amount=1, currency="usd")
-    for run in "ab":
-        made = (
-            ReservationResult(key=f"{run:_<60}{no}", place=ReservationState.HELD, price=cent) for no in range(10_000)
-        )
-        day = day.carrying([*day.reserved, *made])
-    limits = (Limit(count=20_000), usd(20_000), Limit(count=20_001), usd(20_002))
-    wanted = (ReservationRequest(key=str(no), price=cent, limit=limit) for no, limit in enumerate(limits))
+async def test_a_repeated_or_late_attempt_changes_no_total(saga_env: DemoEnv) -> None:
+    kept, undone, refused = (reservation(saga_env, usd(200)) for _ in range(3))
 
-    taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in wanted]
+    for attempt in (kept, kept, undone, refused):
+        await attempt.take(today())
+    assert [await undone.set_counted(counted=False) for _ in range(2)] == [True, False]
 
-    assert [one.place for one in taken] == [*[ReservationState.FULL] * 2, *[ReservationState.HELD] * 2]
+    assert [bool(await late.take(today())) for late in (kept, undone, refused)] == [False, True, True]
+    assert await count_reservations(saga_env) == 1
 
 
 async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(

@@ -2,38 +2,28 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
-from temporalio.client import Client
-from temporalio.worker import Replayer
 
 from countermand import Call, FrozenModel, SagaState, ToolRefused, Toolset, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga.locks.service import LocksWorkflow, shard_of
-from countermand.saga.locks.table import LockRelease
 from countermand.saga.model.reports import LockWait
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
-from countermand.testing.servers import temporal_local
-from tests.support.deleted_histories import delete_history
-from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers import pauses
-from tests.support.providers.pauses import REFUSED, Handle, Pause, paused_after
+from tests.support.providers.pauses import REFUSED, Handle, paused_after
 from tests.support.sagas.env import SagaEnv
-from tests.support.sagas.locks import locks_in_use
-from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.locks import queue_of
 
 pages: dict[str, str] = defaultdict(str)
-
-LOCKS = shard_of("page:a")
-"""Page j has its lock in the same workflow; b and c have theirs in two later ones."""
 
 
 class Text(FrozenModel):
@@ -84,7 +74,7 @@ async def env(saga_env: SagaEnv) -> AsyncGenerator[SagaEnv]:
     yield saga_env
 
     async def pages_are_free() -> bool:
-        return not any(name.startswith("page:") for name in await locks_in_use(saga_env.client))
+        return not [page for page in "abc" if await queue_of(saga_env.client, f"page:{page}")]
 
     await until(pages_are_free)
 
@@ -112,8 +102,6 @@ async def test_a_batch_leaves_exactly_its_committed_writes(env: SagaEnv, full: b
     # First, because a lost write is worse than a saga that an overloaded machine has refused as busy.
     assert pages["a"] == "c" * sum(report.state is SagaState.COMMITTED for report in reports)
     assert pages["a"] == letters.replace("f", "")
-    history = await env.client.get_workflow_handle(LOCKS).fetch_history()
-    await Replayer(workflows=[], plugins=[PlansPlugin(SERVED)]).replay_workflow(history)
 
 
 async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: SagaEnv) -> None:
@@ -126,8 +114,6 @@ async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: Sa
             await waiting(at, append(text), holder) for at, text in [(elsewhere, "1"), (env, "2"), (env, "3")]
         ]
         await gone.terminate()
-        # This makes the table continue as new.
-        await env.client.get_workflow_handle(LOCKS).cancel()
 
         await recover(env.client, holder.id)
 
@@ -150,9 +136,8 @@ async def test_the_page_does_not_name_another_users_saga(env: SagaEnv) -> None:
     await saga.result()
 
 
-@pytest.mark.parametrize(("cycle", "workflows"), [("aj", 1), ("abc", 3)])
-async def test_a_deadlock_has_one_loser(env: SagaEnv, cycle: str, workflows: int) -> None:
-    assert len({shard_of(f"page:{page}") for page in cycle}) == workflows
+@pytest.mark.parametrize("cycle", ["ab", "abc"])
+async def test_a_deadlock_has_one_loser(env: SagaEnv, cycle: str) -> None:
     pairs = list(zip(cycle, cycle[1:] + cycle[0], strict=True))
     sagas = [await paused_after(env, append(own, own), append(own, other)) for own, other in pairs]
 
@@ -200,23 +185,22 @@ async def test_a_revocation_takes_the_lock_again(env: SagaEnv) -> None:
     assert ((await settled(env.client, report)).state, pages["a"]) == (SagaState.COMPENSATED, "")
 
 
-async def test_a_revocation_that_gives_way_in_a_deadlock_tries_again(env: SagaEnv) -> None:
+async def test_a_saga_gives_way_to_a_revocation_that_waits_for_it(env: SagaEnv) -> None:
     committed = await env.run_plan(append("1"), append("1", "b"))
     _, holds_a = await paused_after(env, append("2"))
     other, holds_b = await paused_after(env, append("3", "b"), append("3"), REFUSED)
 
     async def is_last_in_queue(workflow_id: str) -> bool:
-        table = await env.client.get_workflow_handle(LOCKS).query(LocksWorkflow.table)
-        return table is not None and [request.workflow_id for request in table.waiting.values()][-1:] == [workflow_id]
+        return (await queue_of(env.client, "page:a"))[-1:] == [workflow_id]
 
     report = await revoke(env.client, committed.id, by="test", actor="operator:test", reason="test")
     await until(lambda: is_last_in_queue(f"residuals/{committed.id}"))
     holds_b.end()
-    await until(lambda: is_last_in_queue(other.id))
+    cause = (await other.result()).cause
     holds_a.end(fails=True)
 
     assert ((await settled(env.client, report)).state, pages) == (SagaState.COMPENSATED, {"a": "", "b": ""})
-    assert "the test says no" in str((await other.result()).cause)
+    assert "which waits for this one" in str(cause)
 
 
 @pytest.mark.parametrize("tool", ["append_text", "engrave"])
@@ -230,130 +214,3 @@ async def test_a_cancelled_waiter_makes_no_call(env: SagaEnv, tool: str) -> None
     pause.end()
     await holder.result()
     assert pages["a"] == "1"
-
-
-async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) -> None:
-    holder = await env.run_plan(append("!"), REFUSED)
-    locks = env.client.get_workflow_handle(LOCKS)
-    first_run = (await locks.describe()).run_id
-
-    for _ in range(300):
-        await locks.signal(LocksWorkflow.release, LockRelease(keys=("another step",), at=datetime.now(UTC)))
-
-    async def has_continued() -> bool:
-        return (await locks.describe()).run_id != first_run
-
-    await until(has_continued)
-    await impatient(env).run_plan(append("x"))
-
-    assert pages["a"] == "!"
-    await decide(
-        env.client,
-        holder.id,
-        ResidualDecision(step_no=1, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="removed"),
-    )
-    await env.client.get_workflow_handle(f"residuals/{holder.id}").result()
-
-
-async def terminate(client: Client) -> None:
-    await client.get_workflow_handle(LOCKS).terminate()
-
-
-async def reset_to_the_start(client: Client) -> None:
-    points, run_id = await reset_points(client, LOCKS)
-    await reset(client, LOCKS, run_id, points[0])
-
-
-async def reset_to_the_middle(client: Client) -> None:
-    points, run_id = await reset_points(client, LOCKS)
-    await reset(client, LOCKS, run_id, points[len(points) // 2])
-
-
-async def reset_an_earlier_run(client: Client) -> None:
-    """Temporal applies none of the events again that came after a termination."""
-    async for run in client.list_workflows(f"WorkflowId = '{LOCKS}' AND ExecutionStatus = 'Terminated'"):
-        history = await client.get_workflow_handle(LOCKS, run_id=run.run_id).fetch_history()
-        points = [event for event in history.events if event.HasField("workflow_task_completed_event_attributes")]
-        await reset(client, LOCKS, run.run_id, points[-1].event_id)
-        return
-    raise AssertionError("no run was terminated")
-
-
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("mistake", [terminate, reset_to_the_start, reset_to_the_middle, reset_an_earlier_run])
-async def test_an_operator_releases_no_lock_and_loses_no_release(
-    env: SagaEnv, mistake: Callable[[Client], Awaitable[None]]
-) -> None:
-    await env.run_plan(append("0"))
-    await terminate(env.client)
-    holder, pause = await paused_after(env, append("1"))
-    # Its residual keeps this saga alive, so only its own release frees page j.
-    other, other_pause = await paused_after(env, append("!", "b"), append("x", "j"), (last := Pause()).step)
-    other_pause.end()
-    await last.reached.wait()
-
-    await mistake(env.client)
-    last.end(fails=True)
-    await other.result()
-
-    await env.run_plan(append("y", "j"))
-    waiter = await waiting(env, append("2"), holder)
-    assert pages == {"a": "01", "b": "!", "j": "y"}
-    await mistake(env.client)
-    pause.end(fails=True)
-    await waiter.result()
-    assert pages["a"] == "02"
-    await decide(
-        env.client, other.id, ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="test", reason="fine")
-    )
-
-
-async def test_holds_and_releases_survive_runs_that_no_worker_has_served(env: SagaEnv) -> None:
-    holder, pause = await paused_after(env, append("1"))
-    locks = env.client.get_workflow_handle(LOCKS)
-    _, other_pause = await paused_after(env, append("x", "j"))
-    table = await locks.query(LocksWorkflow.table)
-    assert table is not None
-    on_j = next(hold for hold in table.holds.values() if hold.names == ["page:j"])
-    await locks.terminate()
-
-    for start in (table, None):
-        await env.client.start_workflow(LocksWorkflow.run, start, id=LOCKS, task_queue="unserved")
-        if start is None:
-            await locks.signal(LocksWorkflow.release, LockRelease(keys=(on_j.id,), at=on_j.at))
-        await locks.terminate()
-
-    waiter = await waiting(env, append("2"), holder)
-    await env.run_plan(append("3", "j"))
-    pause.end(fails=True)
-    other_pause.end()
-    await waiter.result()
-    assert pages == {"a": "2", "j": "x3"}
-
-
-async def test_a_deleted_table_is_not_replaced_silently(caplog: pytest.LogCaptureFixture) -> None:
-    pages.clear()
-    async with temporal_local(PlansPlugin(SERVED)) as client, build_worker(client, task_queue="deleted"):
-
-        async def is_listed_as_terminated() -> int:
-            return (await client.count_workflows(f"WorkflowId = '{LOCKS}' AND ExecutionStatus = 'Terminated'")).count
-
-        env = SagaEnv(client, "deleted")
-        holder, pause = await paused_after(env, append("1"))
-
-        await delete_history(client, LOCKS)
-        await impatient(env).run_plan(append("2"))
-        assert pages["a"] == "1"
-
-        await terminate(client)
-        await until(is_listed_as_terminated)
-        runs = [run async for run in client.list_workflows(f"WorkflowId = '{LOCKS}'")]
-        await asyncio.gather(*(delete_history(client, LOCKS, run.run_id) for run in runs))
-        await env.run_plan(append("3", "j"))
-        pause.end()
-        await holder.result()
-
-        async def is_logged() -> bool:
-            return "were lost with a deleted table" in caplog.text
-
-        await until(is_logged)

@@ -1,5 +1,6 @@
 """The lock table under random schedules, and the names of locks."""
 
+from collections.abc import Generator
 from datetime import UTC, datetime, timedelta
 from itertools import combinations
 
@@ -8,76 +9,115 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from countermand import FrozenModel, irreversible
-from countermand.saga.locks.table import LockRelease, LockRequest, LockTable
+from countermand.saga.locks.messages import LockRelease, LockRequest
+from countermand.saga.locks.table import LockTable
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.lock_names import lock_names, loses_deadlock
+from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.types import ANONYMOUS, JsonObject
+from tests.support.sagas.locks import database_in_memory
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-PATIENCE = timedelta(seconds=30)
+TIMEOUT = timedelta(seconds=30)
+
+
+@pytest.fixture
+def table() -> Generator[LockTable]:
+    with database_in_memory().begin() as connection:
+        yield LockTable(connection, "default")
+
+
+def request_of(owner: str, names: str, at: datetime = NOW) -> LockRequest:
+    step = f"{owner}:{names}"
+    steps = {step: tuple(names)}
+    return LockRequest(id=f"{step}@{at}", owner=owner, workflow_id=owner, user="", steps=steps, at=at, timeout=TIMEOUT)
 
 
 def ask(table: LockTable, owner: str, names: str, *, at: datetime = NOW) -> str:
-    key = f"{owner}:{names}"
-    steps = {key: tuple(names)}
-    request = LockRequest(
-        id=f"{key}@{at}", owner=owner, workflow_id=owner, steps=steps, at=at, until=at, patience=PATIENCE
-    )
-    table.add(request, now=0)
-    table.advance()
-    return "granted" if request.id in table.holds else "waiting"
+    return table.request(request_of(owner, names, at), at)[0].state
 
 
-@given(st.lists(st.tuples(st.sampled_from("12345"), st.text("abcd", min_size=1, max_size=2)), min_size=8))
-def test_no_lock_has_two_owners_and_every_saga_ends(requests: list[tuple[str, str]]) -> None:
-    table = LockTable(id="table")
-    for owner, names in requests:
-        ask(table, owner, names)
-    while table.holds or table.waiting:
-        waits = {key: answer.wait for key, answer in table.advance().items() if answer.wait}
-        for first, second in combinations(table.holds.values(), 2):
-            assert first.owner == second.owner or set(first.names).isdisjoint(second.names)
-        waiting = {wait.saga_id for wait in waits.values()}
-        ended = [key for key, hold in table.holds.items() if hold.owner not in waiting]
-        losers = [key for key, wait in waits.items() if loses_deadlock(wait, waits.values())]
-        assert ended or losers
-        table.release(LockRelease(keys=(*ended, *losers), at=NOW))
+def release(table: LockTable, *steps: str, at: datetime = NOW) -> list[str]:
+    return [waiter.workflow for waiter in table.release(LockRelease(keys=steps, at=at))]
 
 
-def test_only_the_holder_of_a_lock_overtakes_its_queue() -> None:
-    table = LockTable(id="table")
+@given(
+    st.lists(st.tuples(st.sampled_from("1234"), st.sampled_from(["a", "b", "c", "ab", "bc"])), min_size=8, max_size=20)
+)
+def test_no_lock_has_two_owners_and_every_saga_ends(table: LockTable, steps: list[tuple[str, str]]) -> None:
+    """A step that occurs again is released. Only a saga that gets a signal repeats its requests."""
+    states: dict[tuple[str, str], str] = {}
 
-    states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "ac")]]
+    def toggle(step: tuple[str, str]) -> None:
+        if states.pop(step, None):
+            woken = release(table, ":".join(step))
+            states.update({other: ask(table, *other) for other in states if other[0] in woken})
+        elif (state := ask(table, *step)) != "deadlocked":
+            states[step] = state
+        holds = [step for step, state in states.items() if state == "granted"]
+        for (owner, names), (other_owner, other_names) in combinations(holds, 2):
+            assert owner == other_owner or set(names).isdisjoint(other_names)
 
-    assert states == ["granted", "waiting", "waiting", "granted"]
-
-
-def test_only_a_new_holder_of_its_lock_extends_a_wait() -> None:
-    table = LockTable(id="table")
-    for owner, names in [("1", "a"), ("2", "a"), ("3", "a")]:
-        ask(table, owner, names)
-
-    def last_waits_until(*, after: int) -> timedelta:
-        table.advance()
-        table.extend_waits(NOW + timedelta(seconds=after))
-        return table.waiting[f"3:a@{NOW}"].until - NOW
-
-    assert last_waits_until(after=0) == PATIENCE
-    ask(table, "1", "ab")
-    ask(table, "4", "c")
-    assert last_waits_until(after=10) == PATIENCE
-    table.release(LockRelease(keys=("1:a", "1:ab"), at=NOW))
-    assert last_waits_until(after=20) == timedelta(seconds=20) + PATIENCE
+    for step in steps:
+        toggle(step)
+    while states:
+        waiting = {owner for (owner, _), state in states.items() if state != "granted"}
+        can_end = [step for step in states if step[0] not in waiting]
+        assert can_end
+        toggle(can_end[0])
 
 
-def test_a_late_release_spares_the_hold_of_a_revocation() -> None:
-    table = LockTable(id="table")
+def test_only_the_holder_of_a_lock_overtakes_its_queue(table: LockTable) -> None:
+    states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "ac"), ("1", "b")]]
+
+    assert states == ["granted", "waiting", "waiting", "granted", "deadlocked"]
+
+
+def test_only_a_new_holder_of_its_lock_extends_a_wait(table: LockTable) -> None:
+    for owner in "123":
+        ask(table, owner, "a")
+    later = NOW + timedelta(seconds=20)
+
+    ask(table, "1", "ab", at=later)
+    ask(table, "4", "c", at=later)
+    assert table.request(request_of("3", "a"), later)[0].left == timedelta(seconds=10)
+    assert release(table, "1:a", "1:ab", at=later) == ["2"]
+    assert table.request(request_of("3", "a"), later)[0].left == TIMEOUT
+
+
+def test_a_late_release_spares_the_hold_of_a_revocation(table: LockTable) -> None:
     ask(table, "1", "a")
     ask(table, "1", "a", at=NOW + timedelta(seconds=1))
 
-    table.release(LockRelease(keys=("1:a",), at=NOW))
+    release(table, "1:a")
 
     assert ask(table, "2", "a") == "waiting"
+
+
+def test_a_waiter_that_was_granted_meanwhile_is_not_dropped(table: LockTable) -> None:
+    ask(table, "1", "a")
+    ask(table, "2", "a")
+    release(table, "1:a")
+    _, (seen_as_waiter,) = table.request(request_of("3", "a"), NOW)
+    ask(table, "2", "a")
+
+    table.drop(seen_as_waiter, NOW)
+
+    assert ask(table, "3", "a") == "waiting"
+
+
+def test_the_effect_of_a_holder_that_never_released_may_be_hidden(table: LockTable) -> None:
+    table.request(request_of("1", "a").model_copy(update={"hidden_for": TIMEOUT}), NOW)
+    _, (holder,) = table.request(request_of("2", "a"), NOW)
+
+    table.drop(holder, NOW)
+
+    assert table.request(request_of("2", "a"), NOW)[0].hidden_until == NOW + TIMEOUT
+
+
+def test_namespaces_that_share_a_database_share_no_lock(table: LockTable) -> None:
+    ask(table, "1", "a")
+
+    assert ask(LockTable(table.connection, "staging"), "2", "a") == "granted"
 
 
 def test_names_come_from_nested_arguments_and_lists() -> None:

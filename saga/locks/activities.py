@@ -1,0 +1,111 @@
+"""The activities by which sagas take and release locks.
+
+Only the end of a step or of its saga releases a lock, and never a timer::
+
+    saga A    "request_locks"    granted
+    saga B    "request_locks"    waiting, since A has not ended
+    saga A    "release_locks"    signals B
+    saga B    "request_locks"    granted
+
+A saga may end without a release, as when it is terminated before its first call. So a request that is blocked asks
+Temporal about the sagas that block it.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TypeVar
+
+from temporalio import activity
+from temporalio.client import Client, WorkflowExecutionStatus
+
+from countermand.saga.history.runs import describe_workflow, holds_locks
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.locks.messages import (
+    LOCK_IS_FREE,
+    RELEASE_LOCKS,
+    REQUEST_LOCKS,
+    LockRelease,
+    LockRequest,
+    LockResponse,
+    lock_owner,
+    probe_lock_owner,
+    user_digest,
+)
+from countermand.saga.locks.table import Blocker, LockTable, Waiter
+from countermand.saga.model.errors import NoDatabase
+from countermand.saga.model.local_activities import attempt_timeout
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.records.shared_database import database_of
+from countermand.saga.records.statements import EPOCH
+
+T = TypeVar("T")
+
+
+@activity.defn(name=REQUEST_LOCKS)
+@attempt_timeout(timedelta(seconds=10))
+async def request_locks(request: LockRequest, now: datetime) -> LockResponse:
+    """Request locks. ``now`` is the workflow's time, so that no wait depends on a worker's clock."""
+    client = activity.client()
+    while True:
+        response, blockers = await _change_table(client, partial(LockTable.request, request=request, now=now))
+        # One request may block several locks.
+        by_request = {blocker.request: blocker for blocker in blockers}
+        abandoned = [blocker for blocker in by_request.values() if await _is_abandoned(client, blocker)]
+        if not abandoned:
+            return response
+        for blocker in abandoned:
+            waiters = await _change_table(client, partial(LockTable.drop, abandoned=blocker, now=now))
+            await _wake(client, set(waiters) - {Waiter(request.workflow_id, request.id)})
+
+
+@activity.defn(name=RELEASE_LOCKS)
+async def release_locks(release: LockRelease) -> None:
+    """Release locks, or withdraw requests, and signal the sagas that are next."""
+    client = activity.client()
+    # Without a database, the request was refused.
+    with suppress(NoDatabase):
+        await _wake(client, await _change_table(client, partial(LockTable.release, release=release)))
+
+
+async def restore_locks(client: Client, step: RecordedStep) -> None:
+    """Give a step of an unfinished saga its locks again, in a database whose backup may be older than the step."""
+    call = step.call
+    names = {call.step_id: call.locks}
+    if call.baseline and step.outcome is CallOutcome.UNKNOWN:
+        names[probe_lock_owner(call)] = (call.baseline.lock,)
+    request = LockRequest(
+        id=call.step_id,
+        owner=lock_owner(call),
+        workflow_id=call.saga_id,
+        user=user_digest(call.principal),
+        steps=names,
+        at=EPOCH,
+    )
+
+    def restore(table: LockTable) -> None:
+        # The backup's holder may be ahead of it. The next request drops that one, and so waits for this step.
+        table.enqueue(request, EPOCH)
+        table.grant(request)
+
+    await _change_table(client, restore)
+
+
+async def _change_table(client: Client, change: Callable[[LockTable], T]) -> T:
+    return await database_of(client).write(lambda connection: change(LockTable(connection, client.namespace)))
+
+
+async def _is_abandoned(client: Client, blocker: Blocker) -> bool:
+    """Whether a request is no longer needed. Once it was granted, the recovery of its saga may need it too."""
+    if not blocker.granted:
+        waiter = await describe_workflow(client, blocker.workflow)
+        if waiter is None or waiter.status is not WorkflowExecutionStatus.RUNNING:
+            return True
+    return not await holds_locks(client, blocker.workflow)
+
+
+async def _wake(client: Client, waiters: Iterable[Waiter]) -> None:
+    for waiter in waiters:
+        await if_found(client.get_workflow_handle(waiter.workflow).signal(LOCK_IS_FREE, waiter.request))
