@@ -178,7 +178,7 @@ class SagaCountRow(LogTables):
 class LockRow(LogTables):
     """A step's position in the queue of a lock (``saga/locks/table.py``). ``lock`` and ``account`` are digests.
 
-    ``first_since`` is null while another saga is ahead. ``LockRequest`` explains the other columns.
+    ``first_since`` is 0 while another saga is ahead. ``LockRequest`` explains the other columns.
     """
 
     __tablename__ = "saga_locks"
@@ -192,7 +192,7 @@ class LockRow(LogTables):
     workflow: Mapped[str] = mapped_column(Text)
     account: Mapped[str] = mapped_column(String(128))
     requested: Mapped[int] = mapped_column(BigInteger)
-    first_since: Mapped[int | None] = mapped_column(BigInteger)
+    first_since: Mapped[int] = mapped_column(BigInteger)
     granted: Mapped[bool]
     hidden_for: Mapped[int] = mapped_column(BigInteger)
 
@@ -232,7 +232,8 @@ class DatabaseRow(LogTables):
 
     __tablename__ = "countermand_database"
 
-    id: Mapped[str] = mapped_column(String(32), primary_key=True)
+    singleton: Mapped[bool] = mapped_column(primary_key=True)
+    id: Mapped[str] = mapped_column(String(32))
     revision: Mapped[int] = mapped_column(BigInteger)
 
 

@@ -259,14 +259,17 @@ async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
 
 async def _runs_of_workflow(client: Client, workflow_id: str, newest_run_id: str) -> list[list[RecordedStep]]:
     """The steps of each run of one workflow, oldest first."""
-    # Temporal's list lags, and may lack the newest run.
+    newest = await client.get_workflow_handle(workflow_id, run_id=newest_run_id).fetch_history()
+    # Temporal's list lags. But a history names the runs from whose resets it descends.
+    bases = [event.workflow_task_failed_event_attributes.base_run_id for event in reversed(newest.events)]
     listed = await _listed_runs(client, workflow_id)
-    newest_first = list(dict.fromkeys([newest_run_id, *listed]))
-    runs: list[list[RecordedStep]] = []
-    for run_id in reversed(newest_first):
-        history = await client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
-        runs.append(await recorded_steps(history.events, client.data_converter))
-    return runs
+    unlisted = [run_id for run_id in bases if run_id and run_id not in listed]
+    earlier = [run_id for run_id in dict.fromkeys([*unlisted, *listed]) if run_id != newest_run_id]
+
+    handles = [client.get_workflow_handle(workflow_id, run_id=run_id) for run_id in reversed(earlier)]
+    # A base may have expired.
+    histories = [await if_found(handle.fetch_history()) for handle in handles]
+    return [await recorded_steps(history.events, client.data_converter) for history in (*histories, newest) if history]
 
 
 async def _listed_runs(client: Client, workflow_id: str) -> list[str]:

@@ -34,7 +34,7 @@ from countermand.saga.locks.messages import (
     probe_lock_owner,
     user_digest,
 )
-from countermand.saga.locks.table import Blocker, LockTable, Waiter
+from countermand.saga.locks.table import LockTable, QueueEntry, Waiter
 from countermand.saga.model.errors import NoDatabase
 from countermand.saga.model.local_activities import attempt_timeout
 from countermand.saga.model.types import CallOutcome
@@ -84,20 +84,14 @@ async def restore_locks(client: Client, step: RecordedStep) -> None:
         steps=names,
         at=EPOCH,
     )
-
-    def restore(table: LockTable) -> None:
-        # The backup's holder may be ahead of it. The next request drops that one, and so waits for this step.
-        table.enqueue(request, EPOCH)
-        table.grant(request)
-
-    await _change_table(client, restore)
+    await _change_table(client, partial(LockTable.restore, request=request))
 
 
 async def _change_table(client: Client, change: Callable[[LockTable], T]) -> T:
     return await database_of(client).write(lambda connection: change(LockTable(connection, client.namespace)))
 
 
-async def _is_abandoned(client: Client, blocker: Blocker) -> bool:
+async def _is_abandoned(client: Client, blocker: QueueEntry) -> bool:
     """Whether a request is no longer needed. Once it was granted, the recovery of its saga may need it too."""
     if not blocker.granted:
         waiter = await describe_workflow(client, blocker.workflow)

@@ -60,7 +60,7 @@ class LockResponse(FrozenModel):
         state: ``unanswered`` until the database has responded, and while it is unavailable.
         hidden_until: In a grant, until when a lookup may miss the effect of an earlier holder.
         same_user: Whether ``behind`` acts for the same user, who may then see its id.
-        ahead: How many sagas are ahead of it.
+        ahead: How many requests are ahead of it.
         left: How long it may still wait.
     """
 

@@ -11,9 +11,11 @@ The steps of one saga share its position in a queue, so a saga never waits for i
 another saga's. So a grant lasts until its rows are deleted, and only a new request can cause a deadlock.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import chain
 from typing import NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, bindparam, delete, exists, func, insert, or_, select, update
@@ -28,17 +30,6 @@ _MICROSECOND = timedelta(microseconds=1)
 
 _other = aliased(LockRow)
 _IS_BEHIND_OTHER = (_other.lock == LockRow.lock) & (_other.position < LockRow.position)
-_IS_FIRST = LockRow.lock.in_(bindparam("locks", expanding=True)) & ~exists().where(_IS_BEHIND_OTHER)
-
-# Each request runs these, and building a statement takes longer than running it.
-_QUEUE = select(LockRow.request, LockRow.step, LockRow.owner, LockRow.position).filter_by(lock=bindparam("lock"))
-_IS_QUEUED = select(exists().where(LockRow.request == bindparam("request")))
-_MARK_FIRST = (
-    update(LockRow)
-    .where(_IS_FIRST, LockRow.first_since.is_(None))
-    .values(first_since=bindparam("now"))
-    .returning(LockRow.workflow, LockRow.request)
-)
 
 
 class Waiter(NamedTuple):
@@ -48,22 +39,32 @@ class Waiter(NamedTuple):
     request: str
 
 
-class Blocker(NamedTuple):
-    """A request of another saga that is first in a queue. The fields are columns of ``LockRow``."""
+class QueueEntry(NamedTuple):
+    """The columns of a ``LockRow``."""
 
-    lock: str
     request: str
+    step: str
+    lock: str
+    position: int
+    owner: str
     workflow: str
     account: str
-    granted: bool
+    requested: int
     first_since: int
+    granted: bool
     hidden_for: int
 
 
-_BLOCKERS = (
-    select(*LockRow.__table__.c[Blocker._fields])
-    .where(_IS_FIRST, LockRow.owner != bindparam("owner"))
-    .order_by(LockRow.granted.desc(), LockRow.first_since, LockRow.lock)
+# Each request or release runs these, and building a statement takes longer than running it.
+_IS_IN_QUEUES = LockRow.lock.in_(bindparam("locks", expanding=True))
+_QUEUES = (
+    select(*LockRow.__table__.c[QueueEntry._fields]).where(_IS_IN_QUEUES).order_by(LockRow.position, LockRow.requested)
+)
+_MARK_FIRST = (
+    update(LockRow)
+    .where(_IS_IN_QUEUES, LockRow.first_since == 0, ~exists().where(_IS_BEHIND_OTHER))
+    .values(first_since=bindparam("now"))
+    .returning(LockRow.workflow, LockRow.request)
 )
 
 
@@ -74,99 +75,92 @@ class LockTable:
     connection: Connection
     namespace: str
 
-    def request(self, request: LockRequest, now: datetime) -> tuple[LockResponse, Sequence[Blocker]]:
-        """Queue a request unless it would deadlock, and return its state with the requests that block it."""
-        is_new = not self.connection.scalar(_IS_QUEUED, {"request": request.id})
-        names = self.enqueue(request, now)
-        rows = self.connection.execute(_BLOCKERS, {"locks": [*names], "owner": request.owner})
-        blockers = [Blocker(*row) for row in rows]
+    def request(self, request: LockRequest, now: datetime) -> tuple[LockResponse, Sequence[QueueEntry]]:
+        """Queue a request unless it would deadlock. Returns its state, and the first entries of other sagas."""
+        names = {self.digest_of(name): name for name in chain(*request.steps.values())}
+        queues = self._queues(names)
+        added = self._join(queues, request, now)
+        blockers = [queue[0] for queue in queues.values() if queue[0].owner != request.owner]
+        if added:
+            self.connection.execute(insert(LockRow), [entry._asdict() for entry in added])
         if not blockers:
-            self.grant(request)
-            return LockResponse(state="granted", hidden_until=self._hidden_until(names)), ()
+            self._grant(request)
+            hidden_until = self._hidden_until(names) if request.hidden_for else None
+            return LockResponse(state="granted", hidden_until=hidden_until), ()
 
-        shown = blockers[0]
-        is_deadlock = is_new and self._waits_for_itself(request.owner)
+        is_deadlock = bool(added) and self._waits_for_itself(request.owner)
+        if is_deadlock:
+            self._delete(LockRow.request == request.id, now)
+        shown = max(blockers, key=lambda blocker: blocker.granted)
         response = LockResponse(
             state="deadlocked" if is_deadlock else "waiting",
             lock=names[shown.lock],
             behind=shown.workflow,
             same_user=shown.account == request.user,
-            ahead=self._count_ahead(request),
+            ahead=[entry.owner for entry in queues[shown.lock]].index(request.owner),
             left=_deadline_of(request, blockers) - now,
         )
-        if is_deadlock:
-            self._delete(LockRow.request == request.id, now)
         return response, blockers
 
-    def enqueue(self, request: LockRequest, now: datetime) -> dict[str, str]:
-        """Add the rows that a request lacks. Returns the names of its locks, by their digests."""
-        names: dict[str, str] = {}
-        for step, locks in request.steps.items():
-            for name in locks:
-                lock = self.digest_of(name)
-                names[lock] = name
-                self._join_queue(lock, step, request)
-        self._mark_first(names, now)
-        return names
+    def restore(self, request: LockRequest) -> None:
+        """Add a request that was granted after the database's backup was taken.
 
-    def grant(self, request: LockRequest) -> None:
-        """Record that a request's call may have been made, so that its locks outlast its workflow."""
-        self.connection.execute(update(LockRow).filter_by(request=request.id).values(granted=True))
+        The backup's holder may be ahead of it. The next request drops that one, and then waits for this one.
+        """
+        queues = self._queues([*map(self.digest_of, chain(*request.steps.values()))])
+        for entry in self._join(queues, request, request.at):
+            self.connection.execute(insert(LockRow), entry._asdict())
+        self._grant(request)
 
     def release(self, release: LockRelease) -> list[Waiter]:
         """Delete the rows that a release names, and return the requests that are next."""
         released = microseconds(release.at)
-        self.connection.execute(delete(HiddenEffectRow).where(HiddenEffectRow.until <= released))
         for name, until in release.hidden_until.items():
-            self._hide(self.digest_of(name), microseconds(until))
+            self._hide(self.digest_of(name), until, release.at)
 
         is_named = or_(LockRow.request.in_(release.keys), LockRow.step.in_(release.keys))
         return self._delete(is_named & (LockRow.requested <= released), release.at)
 
-    def drop(self, abandoned: Blocker, now: datetime) -> list[Waiter]:
+    def drop(self, abandoned: QueueEntry, now: datetime) -> list[Waiter]:
         """Delete a request that its saga has not released, unless it was granted since it was read."""
         is_unchanged = (LockRow.request == abandoned.request) & (LockRow.granted == abandoned.granted)
         if abandoned.granted and abandoned.hidden_for and self.connection.scalar(select(exists().where(is_unchanged))):
             # Only its release could have said that its effect is visible.
-            self._hide(abandoned.lock, microseconds(now) + abandoned.hidden_for)
+            self._hide(abandoned.lock, now + abandoned.hidden_for * _MICROSECOND, now)
         return self._delete(is_unchanged, now)
 
     def digest_of(self, name: str) -> str:
         """Stands for a lock in its rows. The name may contain a customer's data."""
         return digest([self.namespace, name])
 
-    def _join_queue(self, lock: str, step: str, request: LockRequest) -> None:
-        queue = self.connection.execute(_QUEUE, {"lock": lock}).all()
-        if any((row.request, row.step) == (request.id, step) for row in queue):
-            return
-        positions = {row.owner: row.position for row in queue}
-        at_end = max(positions.values(), default=0) + 1
-        columns: dict[str, object] = {
-            "request": request.id,
-            "step": step,
-            "lock": lock,
-            "position": positions.get(request.owner, at_end),
-            "owner": request.owner,
-            "workflow": request.workflow_id,
-            "account": request.user,
-            "requested": microseconds(request.at),
-            "granted": False,
-            "hidden_for": request.hidden_for // _MICROSECOND,
-        }
-        self.connection.execute(insert(LockRow), columns)
+    def _queues(self, locks: Collection[str]) -> defaultdict[str, list[QueueEntry]]:
+        queues = defaultdict[str, list[QueueEntry]](list)
+        for row in self.connection.execute(_QUEUES, {"locks": [*locks]}):
+            queues[row.lock].append(QueueEntry(*row))
+        return queues
+
+    def _join(
+        self, queues: defaultdict[str, list[QueueEntry]], request: LockRequest, now: datetime
+    ) -> list[QueueEntry]:
+        """Append the entries that a request lacks to its queues, and return them. They are not stored yet."""
+        added: list[QueueEntry] = []
+        for step, names in request.steps.items():
+            for lock in map(self.digest_of, names):
+                queue = queues[lock]
+                if not any((entry.request, entry.step) == (request.id, step) for entry in queue):
+                    added.append(_new_entry(request, step, lock, queue, now))
+                    queue.append(added[-1])
+        return added
+
+    def _grant(self, request: LockRequest) -> None:
+        """Record that a request's call may have been made, so that its locks outlast its workflow."""
+        self.connection.execute(update(LockRow).filter_by(request=request.id).values(granted=True))
 
     def _delete(self, which: ColumnElement[bool], now: datetime) -> list[Waiter]:
+        """Delete some rows, and return the requests that have thereby become first in a queue."""
         freed = self.connection.scalars(delete(LockRow).where(which).returning(LockRow.lock)).all()
-        return self._mark_first(freed, now)
-
-    def _mark_first(self, locks: Collection[str], now: datetime) -> list[Waiter]:
-        """Record the time in the rows that have just become first in these queues, and return their requests."""
-        rows = self.connection.execute(_MARK_FIRST, {"locks": [*locks], "now": microseconds(now)})
+        rows = self.connection.execute(_MARK_FIRST, {"locks": freed, "now": microseconds(now)})
         return sorted({Waiter(*row) for row in rows})
-
-    def _count_ahead(self, request: LockRequest) -> int:
-        others = select(func.count(_other.owner.distinct())).join_from(LockRow, _other, _IS_BEHIND_OTHER)
-        return self.connection.execute(others.where(LockRow.request == request.id)).scalar_one()
 
     def _waits_for_itself(self, owner: str) -> bool:
         """Whether a saga is among those that wait for it, directly or through others."""
@@ -175,22 +169,42 @@ class LockTable:
         reached = reached.union(waiters.join(reached, _other.owner == reached.c.owner))
         return self.connection.execute(select(exists().where(reached.c.owner == owner))).scalar_one()
 
-    def _hide(self, lock: str, until: int) -> None:
-        self.connection.execute(insert(HiddenEffectRow), {"lock": lock, "until": until})
+    def _hide(self, lock: str, until: datetime, now: datetime) -> None:
+        self.connection.execute(delete(HiddenEffectRow).where(HiddenEffectRow.until <= microseconds(now)))
+        self.connection.execute(insert(HiddenEffectRow), {"lock": lock, "until": microseconds(until)})
 
     def _hidden_until(self, locks: Collection[str]) -> datetime | None:
         until = self.connection.scalar(select(func.max(HiddenEffectRow.until)).where(HiddenEffectRow.lock.in_(locks)))
         return EPOCH + until * _MICROSECOND if until else None
 
 
-def _deadline_of(request: LockRequest, blockers: Sequence[Blocker]) -> datetime:
+def _new_entry(request: LockRequest, step: str, lock: str, queue: Sequence[QueueEntry], now: datetime) -> QueueEntry:
+    """An entry at the end of a queue, or at the position that its saga already has there."""
+    if own := next((entry for entry in queue if entry.owner == request.owner), None):
+        position, first_since = own.position, own.first_since
+    elif queue:
+        position, first_since = queue[-1].position + 1, 0
+    else:
+        position, first_since = 1, microseconds(now)
+    return QueueEntry(
+        request=request.id,
+        step=step,
+        lock=lock,
+        position=position,
+        owner=request.owner,
+        workflow=request.workflow_id,
+        account=request.user,
+        requested=microseconds(request.at),
+        first_since=first_since,
+        granted=False,
+        hidden_for=request.hidden_for // _MICROSECOND,
+    )
+
+
+def _deadline_of(request: LockRequest, blockers: Sequence[QueueEntry]) -> datetime:
     """A request waits for its timeout from when one of its locks has last got another holder.
 
     Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
     """
-    # A saga may hold a lock through several requests. It has been the holder since the first of them.
-    held_since: dict[str, int] = {}
-    for blocker in blockers:
-        held_since.setdefault(blocker.lock, blocker.first_since)
-    last_moved = EPOCH + max(held_since.values()) * _MICROSECOND
+    last_moved = EPOCH + max(blocker.first_since for blocker in blockers) * _MICROSECOND
     return max(request.at - request.waited, last_moved) + request.timeout

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from sqlalchemy import Connection, Engine, insert, update
+from sqlalchemy import Connection, Engine, text, update
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.audit.database import DatabaseRow
@@ -22,8 +22,10 @@ from countermand.saga.storage.database import reading, writing
 
 T = TypeVar("T")
 
-_NEXT_REVISION = (
-    update(DatabaseRow).values(revision=DatabaseRow.revision + 1).returning(DatabaseRow.id, DatabaseRow.revision)
+# As text, because SQLAlchemy has a separate upsert for each dialect.
+_NEXT_REVISION = text(
+    "INSERT INTO countermand_database (singleton, id, revision) VALUES (true, :new_id, 1) "
+    "ON CONFLICT (singleton) DO UPDATE SET revision = countermand_database.revision + 1 RETURNING id, revision"
 )
 
 
@@ -53,7 +55,7 @@ class SharedDatabase(Interceptor):
         return await asyncio.wrap_future(self._readers.submit(self._read, query))
 
     async def write(self, change: Callable[[Connection], T]) -> T:
-        """Run a function while no other process writes, and commit. It may commit after its caller was cancelled."""
+        """Run a function while no other ``write`` runs anywhere. It may commit after its caller was cancelled."""
         return await asyncio.wrap_future(self._writer.submit(self._write, change))
 
     async def identify(self) -> str:
@@ -78,10 +80,12 @@ class SharedDatabase(Interceptor):
             return query(connection)
 
     def _write(self, change: Callable[[Connection], T]) -> T:
-        with writing(self._engine()) as connection:
-            revision = _next_revision(connection)
+        with writing(self._engine(), exclusive=False) as connection:
             if self._watermarks:
                 self._watermarks.check(connection)
+            # This locks the revision's row, so these writers take turns without holding up the audit log's.
+            revision = _next_revision(connection)
+            if self._watermarks:
                 self._watermarks.check_revision(revision)
             result = change(connection)
         if self._watermarks:
@@ -90,11 +94,7 @@ class SharedDatabase(Interceptor):
 
 
 def _next_revision(connection: Connection) -> DatabaseRevision:
-    if row := connection.execute(_NEXT_REVISION).first():
-        return DatabaseRevision(*row)
-    first = DatabaseRevision(uuid.uuid4().hex, 1)
-    connection.execute(insert(DatabaseRow).values(id=first.database_id, revision=first.number))
-    return first
+    return DatabaseRevision(*connection.execute(_NEXT_REVISION, {"new_id": uuid.uuid4().hex}).one())
 
 
 def database_of(client: Client) -> SharedDatabase:

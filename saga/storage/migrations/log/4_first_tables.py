@@ -52,7 +52,7 @@ def upgrade() -> None:
         sa.Column("workflow", sa.Text(), nullable=False),
         sa.Column("account", sa.String(length=128), nullable=False),
         sa.Column("requested", sa.BigInteger(), nullable=False),
-        sa.Column("first_since", sa.BigInteger(), nullable=True),
+        sa.Column("first_since", sa.BigInteger(), nullable=False),
         sa.Column("granted", sa.Boolean(), nullable=False),
         sa.Column("hidden_for", sa.BigInteger(), nullable=False),
         sa.PrimaryKeyConstraint("request", "step", "lock"),
@@ -85,9 +85,10 @@ def upgrade() -> None:
     )
     op.create_table(
         "countermand_database",
+        sa.Column("singleton", sa.Boolean(), nullable=False),
         sa.Column("id", sa.String(length=32), nullable=False),
         sa.Column("revision", sa.BigInteger(), nullable=False),
-        sa.PrimaryKeyConstraint("id"),
+        sa.PrimaryKeyConstraint("singleton"),
     )
     op.create_table(
         "payload_key_rotations",

@@ -1,20 +1,25 @@
 """Resets at the worst moment. The model of the protocol (``tests/protocol/``) found these cases."""
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from temporalio.client import (
     Client,
     Interceptor,
+    ListWorkflowsInput,
     OutboundInterceptor,
     StartWorkflowInput,
+    WorkflowExecutionAsyncIterator,
     WorkflowFailureError,
     WorkflowHandle,
 )
 from typing_extensions import override
 
 from countermand import SagaReport, SagaState, ToolRefused
+from countermand.runtime.worker import build_worker
+from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.saga_reader import read_saga
@@ -126,3 +131,29 @@ async def test_a_step_whose_undo_was_cut_off_by_a_reset_is_undone_and_not_called
     assert finished.undone == [1]
     assert finished.active_steps == set()
     assert finished.reached.count("1 do begins") == 1
+
+
+class NothingListed(Interceptor):
+    """Stands for a visibility store that is far behind."""
+
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        class Outbound(OutboundInterceptor):
+            @override
+            def list_workflows(self, input: ListWorkflowsInput) -> WorkflowExecutionAsyncIterator:
+                return super().list_workflows(replace(input, query="WorkflowId = 'none'"))
+
+        return Outbound(next)
+
+
+async def test_the_steps_before_a_reset_are_found_although_their_run_is_not_listed(saga_env: DemoEnv) -> None:
+    env = replace(saga_env, task_queue=f"{saga_env.task_queue}-stopped")
+    async with build_worker(env.client, task_queue=env.task_queue):
+        saga = await env.run_plan(*ORDER_PLAN[:2])
+    points, run_id = await reset_points(env.client, saga.id)
+    await reset(env.client, saga.id, run_id, points[0])
+
+    config = env.client.config()
+    config["interceptors"] = [NothingListed()]
+
+    assert [step.no for step in await all_steps(Client(**config), saga.id)] == [1, 2]

@@ -29,7 +29,16 @@ def table() -> Generator[LockTable]:
 def request_of(owner: str, names: str, at: datetime = NOW) -> LockRequest:
     step = f"{owner}:{names}"
     steps = {step: tuple(names)}
-    return LockRequest(id=f"{step}@{at}", owner=owner, workflow_id=owner, user="", steps=steps, at=at, timeout=TIMEOUT)
+    return LockRequest(
+        id=f"{step}@{at}",
+        owner=owner,
+        workflow_id=owner,
+        user="",
+        steps=steps,
+        at=at,
+        timeout=TIMEOUT,
+        hidden_for=TIMEOUT,
+    )
 
 
 def ask(table: LockTable, owner: str, names: str, *, at: datetime = NOW) -> str:
@@ -106,7 +115,7 @@ def test_a_waiter_that_was_granted_meanwhile_is_not_dropped(table: LockTable) ->
 
 
 def test_the_effect_of_a_holder_that_never_released_may_be_hidden(table: LockTable) -> None:
-    table.request(request_of("1", "a").model_copy(update={"hidden_for": TIMEOUT}), NOW)
+    table.request(request_of("1", "a"), NOW)
     _, (holder,) = table.request(request_of("2", "a"), NOW)
 
     table.drop(holder, NOW)
