@@ -1,7 +1,7 @@
 """What a saga's workflow and the activities of the locks send each other."""
 
 from datetime import datetime, timedelta
-from typing import Literal
+from typing import Final, Literal
 
 from pydantic import Field
 
@@ -9,7 +9,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import FrozenModel, Principal, StepContext
 
 REQUEST_LOCKS = "countermand.request_locks"
-RELEASE_LOCKS = "countermand.release_locks"
+RELEASE_LOCKS: Final = "countermand.release_locks"
 
 LOCK_IS_FREE = "countermand.lock_is_free"
 """The signal that tells a saga to repeat a request. It grants nothing, so it may be late, lost or doubled."""

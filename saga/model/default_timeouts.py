@@ -100,5 +100,5 @@ HOLD_LATE: Final = "hold_late_result"
 class RetryActivityInput(FrozenModel):
     """The input of the workflow ``RetryActivity``. It can name no other activity: stored data never chooses code."""
 
-    activity: Literal["append_to_audit_log", "send_notification", "hold_late_result"]
+    activity: Literal["append_to_audit_log", "send_notification", "hold_late_result", "countermand.release_locks"]
     args: tuple[object, ...]

@@ -134,7 +134,7 @@ async def test_applications_on_postgresql_share_limits_and_notice_deadlocks(
     async with application(settings) as shop, application(settings, "job") as job:
         await asyncio.gather(*(run(sagas, "buy:ink") for sagas in [shop, job] * 4))
         crossing = [await paused(shop, "seat:a", "seat:b"), await paused(job, "seat:b", "seat:a")]
-        ended = await asyncio.gather(*(graph.ainvoke(None, THREAD) for graph in crossing))
+        ended = await asyncio.gather(*(graph.ainvoke(None, THREAD) for graph in crossing), return_exceptions=True)
 
     assert sorted(effects) == ["a", "b", "ink", "ink"]
     assert "which waits for this one" in str(ended)
