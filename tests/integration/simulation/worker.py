@@ -17,6 +17,7 @@ from countermand.saga.execution.activities import activities_of
 from countermand.saga.locks.activities import release_locks, request_locks
 from countermand.saga.locks.messages import RELEASE_LOCKS, REQUEST_LOCKS
 from countermand.saga.model.default_timeouts import HOLD_LATE
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.recovery.completion_delivery import hold_late_result
@@ -53,7 +54,7 @@ class UnreliableCluster(Namespace):
         self.client = Client(
             _Connection(self),
             data_converter=CONVERTER,
-            interceptors=[ToolsetInterceptor(tools), _SlowDatabase(faults), *interceptors],
+            interceptors=[ToolsetInterceptor(tools), _UnreliableDatabase(faults), *interceptors],
         )
         self._tools = tools
         self._faults = faults
@@ -130,7 +131,7 @@ class UnreliableCluster(Namespace):
         return replayed(run, self._tools, task.earlier)
 
 
-class _SlowDatabase(SharedDatabase):
+class _UnreliableDatabase(SharedDatabase):
     """Runs transactions on the event loop, whose virtual time would not wait for a thread."""
 
     def __init__(self, faults: Faults) -> None:
@@ -141,7 +142,12 @@ class _SlowDatabase(SharedDatabase):
     @override
     async def write(self, change: Callable[[Connection], T]) -> T:
         await asyncio.sleep(self._faults.delay())
-        return self._write(change)
+        if not self._faults.worker_lost():
+            return self._write(change)
+        if not self._faults.killed():
+            # Only the response to the commit is lost.
+            self._write(change)
+        raise AuditError("the connection to the database is lost")
 
 
 class _Connection(ServiceClient):
