@@ -17,7 +17,6 @@ import asyncio
 import math
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -132,9 +131,10 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
         self._lease_ends = math.inf if is_fenced else -math.inf
         self._sent_state = self._current_state()
 
-        # The checkpoints for which tools wait. ``_stored`` has their ids, by namespace.
+        # The checkpoints for which tools wait. Their ids are unique across namespaces.
         self._write_ended = threading.Condition()
-        self._stored = defaultdict[str, set[str]](set)
+        self._stored_ids: set[str] = set()
+        self._used_namespaces: set[str] = set()
         self._writes_under_way = 0
 
     @override
@@ -169,7 +169,8 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
     def has_read(self, namespace: str, checkpoint_id: str) -> None:
         """Record that a checkpoint was read from this namespace, so that tools need not wait for it to be stored."""
         with self._write_ended:
-            self._stored[namespace].add(checkpoint_id)
+            self._used_namespaces.add(namespace)
+            self._stored_ids.add(checkpoint_id)
 
     @contextmanager
     def writing(self, namespace: str, checkpoint_id: str) -> Generator[None]:
@@ -181,7 +182,8 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
         finally:
             with self._write_ended:
                 self._writes_under_way -= 1
-                self._stored[namespace].add(checkpoint_id)
+                self._used_namespaces.add(namespace)
+                self._stored_ids.add(checkpoint_id)
                 self._write_ended.notify_all()
 
     def task_saved(self, task_id: str) -> None:
@@ -253,11 +255,9 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
 
         def are_stored() -> bool:
             # A subgraph with ``checkpointer=False`` never reads or writes its namespace, so nothing will be stored.
-            return all(
-                checkpoint_id in self._stored[namespace]
-                for namespace, checkpoint_id in current.items()
-                if namespace in self._stored
-            )
+            awaited = {current[namespace] for namespace in current.keys() & self._used_namespaces}
+            # Only the ids are compared, because a ``@task`` lists its graph's checkpoint under its caller's namespace.
+            return awaited <= self._stored_ids
 
         with self._write_ended:
             while not self._write_ended.wait_for(are_stored, _QUIET):

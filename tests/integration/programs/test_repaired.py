@@ -189,6 +189,10 @@ COMMITTED = {
     "two tasks of a delegate make the same call": Case(
         agent(1, turn(2, call(3), delegate(4, task(5, ask(6), call(3)), task(7, call(3)))))
     ),
+    "a served node with a timeout invokes a graph, and then starts a task": Case(
+        graph(1, node(2, Option.TIMEOUT, Option.RETRY, graph(3, node(4)), task(5, call(6)))),
+        replace(ASYNC, is_served=True),
+    ),
     "a served graph's handler asks": Case(
         graph(1, node(2, Option.HANDLER, ask(3), call(4))), User(is_served=True), error("before 3")
     ),
