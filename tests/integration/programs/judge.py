@@ -16,6 +16,7 @@ from temporalio.client import WorkflowExecutionStatus
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
 from countermand.agents.messages import NoticeKind, is_notice
 from countermand.saga.model.reports import CauseKind, ResidualStatus, keeps_calls
+from countermand.saga.pipeline.attempts import CALLER_LEFT
 from tests.integration.programs.case import (
     PROVIDER,
     THANKS,
@@ -460,8 +461,18 @@ class _Trial:
         is_injected = isinstance(error, _INJECTED) or why.startswith(tuple(kind.__name__ for kind in _INJECTED))
         was_cancelled = cause is not None and cause.kind is CauseKind.CANCELLED and self._has_struck(Trouble.CANCEL)
         cannot_finish = self._world.gave_up_work or self._world.unrecoverable or self._user.has_changed_program
-        if not (is_injected or was_cancelled or cannot_finish):
+        # A resend may find its caller gone before the node's timeout has ended the run. Either ends the saga.
+        has_timed_out = CALLER_LEFT in why and self._has_unhandled_timeout()
+        if not (is_injected or was_cancelled or cannot_finish or has_timed_out):
             raise _Wrong(Outcome.NEEDLESS_ROLLBACK, why)
+
+    def _has_unhandled_timeout(self) -> bool:
+        """Whether a part of the program has a timeout that nothing retries or handles."""
+        handling = {Option.RETRY, Option.WITH_RETRY, Option.OWN_LOOP, Option.HANDLER, Option.OTHER_HANDLER}
+        return any(
+            Option.TIMEOUT in part.options and not any(each.options & handling for each in (part, *above))
+            for part, above in self._case.program.walk()
+        )
 
     def _has_struck(self, trouble: Trouble) -> bool:
         return any(fault.trouble is trouble for fault in self._world.struck)
