@@ -2,6 +2,9 @@
 
 A conversation's turns are numbered in Temporal, and stored in the database. If the two backups differ in age, its next
 turn would get the number, and so the answer or the saga, of another one.
+
+A conversation without any stored turn is left alone, since its application may keep it in another checkpointer. If its
+state is lost instead, it refuses the next message as an expired conversation does.
 """
 
 from temporalio.client import Client
@@ -22,7 +25,8 @@ async def close_conversations(client: Client, store: ConversationStore) -> set[s
         if idle is None and (await handle.describe()).close_time:
             return None
         started = await count_started_turns(client, (await handle.fetch_history()).events)
-        if started == await store.count_turns(session) and not (idle and idle.open_saga):
+        stored = await store.count_turns(session)
+        if stored in {0, started} and not (idle and idle.open_saga):
             return None
         await store.write_idle_session(session, None)
         await if_found(handle.terminate(reason=STOPPED))

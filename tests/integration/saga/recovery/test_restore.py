@@ -12,7 +12,7 @@ from countermand.agents.batch.client import BatchConflict, start
 from countermand.agents.batch.lines import BatchLine, split_into_pages, store_pages
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import SessionClosed
-from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.store import EXPIRED, ConversationStore, conversations_of
 from countermand.runtime.restored_conversations import close_conversations
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
@@ -136,16 +136,33 @@ async def test_a_conversation_that_differs_between_the_backups_is_closed(env: De
     async with build_worker(env.client, task_queue=env.task_queue):
         for conversation in same, ahead, behind:
             await conversation.say("hello")
+        await behind.say("hello again")
     turn = await store.read_turn(ahead.chat.session, 1)
     assert turn is not None
     await store.write_turn(ahead.chat.session, 2, turn)
     store.checkpointer.delete_thread(behind.chat.session)
+    await store.write_turn(behind.chat.session, 1, turn)
     await hold_everything(env.client)
 
     assert await close_conversations(env.client, store) == {ahead.chat.session, behind.chat.session}
 
     with pytest.raises(SessionClosed):
         await ahead.say("hello again")
+
+
+async def test_a_conversation_that_the_database_lacks_continues_only_if_another_store_has_it(env: DemoEnv) -> None:
+    elsewhere, lost = env.chat(), env.chat()
+    async with build_worker(env.client, task_queue=env.task_queue):
+        for conversation in elsewhere, lost:
+            await conversation.say("hello")
+        conversations_of(env.client).checkpointer.delete_thread(lost.chat.session)
+
+        assert await close_conversations(env.client, ConversationStore()) == set()
+
+        assert (await elsewhere.say("hello again")).saga.state is SagaState.COMMITTED
+        cause = (await lost.say("hello again")).saga.cause
+        assert cause is not None
+        assert cause.message == EXPIRED
 
 
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
