@@ -133,7 +133,7 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
 async def _is_kept_open(saga_id: str) -> bool:
     """Whether a conversation's saga may span several messages, so that it is itself the latest order."""
     turn = await read_start_input(activity.client(), saga_id, dict[str, Any])
-    return "keep_open" in turn.get("graph", {})
+    return turn.get("graph", {}).get("keep_open") is not None
 
 
 async def _has_repeated(saga_id: str, before: float = math.inf) -> bool:
