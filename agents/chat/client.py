@@ -42,7 +42,7 @@ from countermand.agents.chat.session_state import (
     why_number_is_reused,
 )
 from countermand.agents.chat.store import TEXT, conversations_of
-from countermand.agents.chat.turn_io import TOOL_MISSING, TurnResult
+from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
 from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     BUSY,
@@ -370,17 +370,17 @@ class ChatClient:
         stored = await self._read_turn(ticket.turn)
         if stored is None:
             return await self._result_of_saga(ticket)
-        if stored.message.turn_id != ticket.turn_id:
-            raise TurnTerminated(why_number_is_reused(ticket.saga_id))
+        _check_same_message(ticket, stored.message.turn_id)
         if stored.result is None:
             raise TurnTerminated(stored.failure)
         return stored.result
 
     async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
         """Wait for a turn whose session has stored no answer. Its saga outlives a session that is terminated."""
-        with suppress(WorkflowFailureError):
-            if result := await if_found(self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id).result()):
-                return result
+        if began := await if_found(read_start_input(self.client, ticket.saga_id, TurnInput)):
+            _check_same_message(ticket, began.turn_id)
+            with suppress(WorkflowFailureError):
+                return await self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id).result()
         raise TurnTerminated(
             f"session {self.session!r} has ended or expired without an answer to turn {ticket.turn}: "
             "see 'countermand saga list' for any calls that it has made"
@@ -408,6 +408,11 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
     await if_found(client.get_workflow_handle(await _saga_of_turn(client, session, turn)).cancel(reason=reason))
 
 
+def _check_same_message(ticket: AcceptedTurn, turn_id: str) -> None:
+    if turn_id != ticket.turn_id:
+        raise TurnTerminated(why_number_is_reused(ticket.saga_id))
+
+
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
     for task in tasks:
         if task.done():
@@ -426,8 +431,8 @@ def _fixed_settings(session: SessionInput | ChatClient) -> object:
 
 
 @dataclass(frozen=True)
-class _WithdrawnSaga:
-    """A saga that an edit withdraws, with its effects that may still be in place."""
+class WithdrawnSaga:
+    """A saga that an edit or ``/undo`` withdraws, with its effects that may still be in place."""
 
     id: str
     is_open: bool
@@ -435,6 +440,7 @@ class _WithdrawnSaga:
 
     @property
     def is_undoable(self) -> bool:
+        """Whether any of its effects can be undone."""
         return any(effect.undo for effect in self.effects)
 
 
@@ -451,7 +457,7 @@ class PendingMessageEdit:
     edit: MessageEditRequest
     attachments: tuple[JsonObject, ...]
     problem: str
-    sagas: tuple[_WithdrawnSaga, ...] = ()
+    sagas: tuple[WithdrawnSaga, ...] = ()
 
     @classmethod
     async def read(cls, chat: ChatClient, turn: int, newest: int | None = None) -> Self:
@@ -525,24 +531,24 @@ async def _stored_turn(chat: ChatClient, turn: int) -> StoredTurn:
     return stored
 
 
-async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[_WithdrawnSaga]:
+async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[WithdrawnSaga]:
     """Read the sagas of the turns from ``first`` to ``last``, newest first."""
     turns = await bounded_gather(lambda number: _stored_turn(chat, number), range(last, first - 1, -1))
     # With ``keep_open``, several turns share one saga.
     saga_ids = dict.fromkeys(turn.saga_id for turn in turns if turn.saga_id)
     try:
-        return await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), saga_ids)
+        return await bounded_gather(lambda saga_id: read_withdrawn_saga(chat.client, saga_id), saga_ids)
     except SagaNotFound as error:
         raise MessageNotEditable(f"message {first} is too old to be edited") from error
 
 
-async def _read_saga(client: Client, saga_id: str) -> _WithdrawnSaga:
+async def read_withdrawn_saga(client: Client, saga_id: str) -> WithdrawnSaga:
     """Read which effects of a saga may be in place, and which of them an edit can undo."""
     saga = await read_saga(client, saga_id)
     tools = await tools_for(client, saga_id)
     is_open = saga.running and saga.state is SagaState.OPEN
     if saga.state is SagaState.COMPENSATED:
-        return _WithdrawnSaga(saga_id, is_open, effects=())
+        return WithdrawnSaga(saga_id, is_open, effects=())
 
     residual_steps = {residual.step_no for residual in saga.residuals}
     writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not EffectKind.READ]
@@ -561,17 +567,22 @@ async def _read_saga(client: Client, saga_id: str) -> _WithdrawnSaga:
             undo = describe_undo(tool) or "undo"
         args = cut_text(json.dumps(masked_json(step.args), ensure_ascii=False), _MAX_ARGS)
         effects.append(WithdrawnEffect(saga=saga_id, tool=step.tool, args=args, undo=undo))
-    return _WithdrawnSaga(saga_id, is_open, tuple(effects))
+    return WithdrawnSaga(saga_id, is_open, tuple(effects))
 
 
-async def _undo(chat: ChatClient, saga: _WithdrawnSaga, actor: str) -> tuple[WithdrawnEffect, ...]:
+async def roll_back_open_saga(client: Client, saga_id: str, reason: str) -> None:
+    """Cancel a saga that waits for the next message, and wait for its end."""
+    handle = client.get_workflow_handle(saga_id)
+    await if_found(handle.cancel(reason=reason))
+    with suppress(WorkflowFailureError):
+        await handle.result()
+
+
+async def _undo(chat: ChatClient, saga: WithdrawnSaga, actor: str) -> tuple[WithdrawnEffect, ...]:
     """Roll back an open saga or revoke a committed one, and return the effects that remain."""
     client = chat.client
     if saga.is_open:
-        handle = client.get_workflow_handle(saga.id)
-        await if_found(handle.cancel(reason=_REASON))
-        with suppress(WorkflowFailureError):
-            await handle.result()
+        await roll_back_open_saga(client, saga.id, _REASON)
     elif saga.is_undoable and await revocable(client, saga.id):
         # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
         with suppress(NotRevocable):
@@ -579,5 +590,5 @@ async def _undo(chat: ChatClient, saga: _WithdrawnSaga, actor: str) -> tuple[Wit
 
     if not saga.effects:
         return ()
-    afterwards = await _read_saga(client, saga.id)
+    afterwards = await read_withdrawn_saga(client, saga.id)
     return afterwards.effects

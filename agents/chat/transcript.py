@@ -123,6 +123,7 @@ class TurnTranscript:
         turn = TurnInput(
             text="",
             message_id=request.message.id,
+            turn_id=request.message.turn_id,
             model=request.model,
             graph=request.graph,
             session=request.session,

@@ -78,6 +78,7 @@ class TurnInput(FrozenModel):
 
     Attributes:
         message_id: Where a conversation's message is stored, with its files. Its session makes the turn's first run.
+        turn_id: That of the message's ticket.
         session: The conversation's id; None for a line of a batch.
         context: Refers to the stored messages of the conversation so far; None before its first turn.
         confirmed: Whether the user has confirmed the request in advance.
@@ -95,6 +96,7 @@ class TurnInput(FrozenModel):
 
     text: Masked
     message_id: str = Field(default="", exclude_if=not_)
+    turn_id: str = Field(default="", exclude_if=not_)
     has_files: bool = Field(default=False, exclude_if=not_)
     model: str = ""
     graph: ServedGraph

@@ -27,8 +27,12 @@ from countermand.agents.chat.client import (
     SessionClosed,
     ToolNotServed,
     TurnTerminated,
+    WithdrawnSaga,
+    read_withdrawn_saga,
+    roll_back_open_saga,
 )
 from countermand.agents.chat.session_state import MAX_TEXT, AcceptedTurn, SendMessageRequest
+from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.notices import NoticeRequest, build_notice, plain_reason
 from countermand.cli.commands.chat.display import (
@@ -67,13 +71,14 @@ from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import (
+    LASTING,
     ApprovalRequest,
     PendingStep,
     SagaReport,
     SagaState,
     undid_nothing,
 )
-from countermand.saga.model.types import ANONYMOUS, JsonObject
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.recovery.residuals_client import latest_report
@@ -236,7 +241,19 @@ class ChatTerminal:
         return NO_EFFECT
 
     def _undo(self) -> int:
-        """Preview the undo of the conversation's last committed turn, and run it if the next line confirms it."""
+        """Undo the conversation's last order, if the next line confirms that."""
+        try:
+            if open_order := run_in(self._runner, self._read_open_order()):
+                return self._undo_open_order(open_order)
+            return self._revoke_last_order()
+        except NothingToRevoke:
+            self._console.print(_NOTHING_TO_UNDO)
+            return NO_EFFECT
+        except CountermandError as error:
+            return self._fail(str(error))
+
+    def _revoke_last_order(self) -> int:
+        """Preview the revocation of the last committed turn, and run it once it is confirmed."""
         client = self._chat.client
         actor = f"operator:{local_user()}"
         # A wrapped graph of another user or application may have a thread with the conversation's name.
@@ -244,31 +261,56 @@ class ChatTerminal:
             thread=self._chat.session, started_by=self._user, task_queue=self._chat.task_queue, last=True
         )
         scope = TenantScope(tenant=self._chat.tenant)
-        try:
-            found = run_in(self._runner, preview_revoke(client, selection, actor=actor, scope=scope))
-            self._show_revocation(found, show_undo_preview)
-            if not found.to_undo:
-                return NO_EFFECT
-            if found.four_eyes:
-                # The policy requires that another person confirms, so the job stays open for that person.
-                self._console.print(
-                    f"Another person has to confirm this: countermand saga revoke --job {found.id}", soft_wrap=True
-                )
-                return NO_EFFECT
-
-            is_confirmed = self._yes or ask_to_undo_order(self._console)
-            if not is_confirmed:
-                # Discard the preview, whose job would otherwise keep waiting for a confirmation.
-                run_in(self._runner, stop_revoke(client, found.id))
-                return NO_EFFECT
-            found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="revoked with /undo"))
-        except NothingToRevoke:
-            self._console.print(_NOTHING_TO_UNDO)
+        found = run_in(self._runner, preview_revoke(client, selection, actor=actor, scope=scope))
+        self._show_revocation(found, show_undo_preview)
+        if not found.to_undo:
             return NO_EFFECT
-        except CountermandError as error:
-            return self._fail(str(error))
+        if found.four_eyes:
+            # The policy requires that another person confirms, so the job stays open for that person.
+            self._console.print(
+                f"Another person has to confirm this: countermand saga revoke --job {found.id}", soft_wrap=True
+            )
+            return NO_EFFECT
+
+        if not self._confirms_undo():
+            # Discard the preview, whose job would otherwise keep waiting for a confirmation.
+            run_in(self._runner, stop_revoke(client, found.id))
+            return NO_EFFECT
+        found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="revoked with /undo"))
         self._show_revocation(found, show_undo_result)
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
+
+    def _confirms_undo(self) -> bool:
+        return self._yes or ask_to_undo_order(self._console)
+
+    async def _read_open_order(self) -> WithdrawnSaga | None:
+        """The saga that this user's last message has left open, if it can still be rolled back."""
+        chat = self._chat
+        store = conversations_of(chat.client)
+        last = await store.read_turn(chat.session, await store.count_turns(chat.session))
+        if last is None or last.result is None or last.result.open_until is None:
+            return None
+        if last.message.sender != Principal(user=self._user, tenant=chat.tenant):
+            return None
+        saga = await read_withdrawn_saga(chat.client, last.result.saga.id)
+        return saga if saga.is_open and saga.is_undoable else None
+
+    def _undo_open_order(self, order: WithdrawnSaga) -> int:
+        """Roll back an order that waits for the next message. Only a committed one could be revoked."""
+        self._console.print("Your last order is not final yet.", style="bold")
+        if not self._confirms_undo():
+            return NO_EFFECT
+        client = self._chat.client
+        run_in(self._runner, roll_back_open_saga(client, order.id, "the user withdrew it"))
+        self._open_saga = None
+        saga = run_in(self._runner, read_report(client, order.id))
+        if saga is None or saga.state in LASTING:
+            return self._fail(f"the order may not have been undone: see 'countermand saga show {order.id}'")
+        if self._as_json:
+            print_json({"saga": saga.model_dump(mode="json")})
+        else:
+            self._show_later_outcome(saga)
+        return COMMITTED if saga.state is SagaState.COMPENSATED else NEEDS_ATTENTION
 
     def _show_revocation(self, found: RevocationReport, show: Callable[[Console, SagaPreview], None]) -> None:
         if self._as_json:

@@ -204,6 +204,18 @@ async def test_a_message_never_gets_the_answer_to_another(sagas: Countermand, de
     assert desk.made == ["hotel", "boat"]
 
 
+async def test_nor_does_it_get_the_result_of_anothers_saga(sagas: Countermand, desk: Desk) -> None:
+    talk = await talk_to(sagas, clerk(desk))
+    ticket = await talk.begin("book:hotel")
+    booked = await talk.chat.result(ticket)
+    conversations_of(talk.chat.client).checkpointer.delete_thread(talk.chat.session)
+    from_before_a_restore = ticket.model_copy(update={"turn_id": "another"})
+
+    assert (await talk.chat.result(ticket)).saga == booked.saga
+    with pytest.raises(TurnTerminated, match="only the first was run"):
+        await talk.chat.result(from_before_a_restore)
+
+
 async def test_a_later_turn_stops_its_open_saga_without_its_session(sagas: Countermand, desk: Desk) -> None:
     node = SlowNode(desk, books=True)
 

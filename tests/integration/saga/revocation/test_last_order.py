@@ -173,3 +173,25 @@ def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk:
         terminal.say_all(["/undo"])
 
     assert desk.booked == ["hotel"]
+
+
+def test_undo_at_the_terminal_rolls_back_its_users_open_order(desk: Desk, tmp_path: Path) -> None:
+    name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
+    with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:
+        agent: Any = create_agent(Obedient(script=()), [desk.book], middleware=[KeepOpenMiddleware()])  # pyright: ignore[reportUnknownVariableType]
+        served = sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1)), name="desk")
+        chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
+
+        def say(user: str, *messages: str) -> int:
+            terminal = ChatTerminal(runner, chat, None, settings=settings, user=user, yes=True, as_json=False)
+            return terminal.say_all(messages)
+
+        say("ada", "book:flight", "commit_transaction:", "book:hotel", "book:train")
+        say("bob", "/undo")
+        assert desk.booked == ["flight", "hotel", "train"]
+
+        assert say("ada", "/undo") == 0
+        assert desk.booked == ["flight"]
+
+        say("ada", "/undo", "book:boat", "commit_transaction:")
+        assert desk.booked == ["boat"]
