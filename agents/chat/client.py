@@ -11,11 +11,11 @@ A turn can take days, so sending a message and getting its answer are separate s
 import asyncio
 import json
 import uuid
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Self
+from typing import Self, TypeAlias
 
 from pydantic import ValidationError
 from temporalio.api.history.v1 import HistoryEvent
@@ -78,7 +78,7 @@ from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, revocable, tools_for
+from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
 from countermand.saga.revocation.client import revoke
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
@@ -91,6 +91,9 @@ _REASON = "its message was edited or answered again"
 
 _MAX_ARGS = 200
 """How many characters of a call's arguments the list of an edit's effects shows."""
+
+_Updates: TypeAlias = asyncio.Queue[SagaReport | str | asyncio.Task[object]]
+"""What a turn's readers have found, and each of their tasks once it has ended."""
 
 
 class SessionClosed(CountermandError):
@@ -301,28 +304,28 @@ class ChatClient:
 
         While nothing happens, this only waits on open requests. Without a feed, no tokens are streamed.
         """
-        # None follows the end of the turn, or an error of one of the tasks.
-        updates: asyncio.Queue[SagaReport | str | None] = asyncio.Queue()
+        updates: _Updates = asyncio.Queue()
         answer = asyncio.create_task(self.result(ticket))
-        readers = [asyncio.create_task(read(ticket, updates)) for read in (self._read_tokens, self._read_reports)]
-        for task in (answer, *readers):
-            task.add_done_callback(lambda _: updates.put_nowait(None))
+        tokens = asyncio.create_task(self._read_tokens(ticket, updates))
+        reports = asyncio.create_task(self._read_reports(ticket, updates))
+        for task in (answer, tokens, reports):
+            task.add_done_callback(updates.put_nowait)
 
         last_report: SagaReport | None = None
         try:
-            while not (answer.done() and updates.empty()):
-                update = await updates.get()
+            while (update := await updates.get()) is not answer:
                 if isinstance(update, str):
                     yield update
-                elif update is None:
-                    _raise_errors_of(readers)
+                elif isinstance(update, asyncio.Task):
+                    # This raises the error of a reader that has failed.
+                    update.result()
                 elif update != last_report:
                     last_report = update
                     yield update
             if answer.exception() is None and answer.result().saga != last_report:
                 yield answer.result().saga
         finally:
-            for task in (answer, *readers):
+            for task in (answer, tokens, reports):
                 task.cancel()
 
     async def report(self, ticket: AcceptedTurn) -> SagaReport | None:
@@ -336,7 +339,7 @@ class ChatClient:
         """The id of the saga that a turn has, or may begin. With ``keep_open``, an earlier turn may have begun it."""
         return await _saga_of_turn(self.client, self.session, ticket.turn) if self.graph.keep_open else ticket.saga_id
 
-    async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+    async def _read_reports(self, ticket: AcceptedTurn, updates: _Updates) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
         if ticket.state is TurnState.QUEUED:
             await wait_for_turn(self.client, self.session, ticket.turn - 1)
@@ -351,7 +354,7 @@ class ChatClient:
                 return
             await asyncio.sleep(pause)
 
-    async def _read_tokens(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+    async def _read_tokens(self, ticket: AcceptedTurn, updates: _Updates) -> None:
         """Forward the model's tokens from the session's feed."""
         if self.feed is None:
             return
@@ -411,12 +414,6 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
 def _check_same_message(ticket: AcceptedTurn, turn_id: str) -> None:
     if turn_id != ticket.turn_id:
         raise TurnTerminated(why_number_is_reused(ticket.saga_id))
-
-
-def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        if task.done():
-            task.result()
 
 
 def _fixed_settings(session: SessionInput | ChatClient) -> object:
@@ -583,12 +580,10 @@ async def _undo(chat: ChatClient, saga: WithdrawnSaga, actor: str) -> tuple[With
     client = chat.client
     if saga.is_open:
         await roll_back_open_saga(client, saga.id, _REASON)
-    elif saga.is_undoable and await revocable(client, saga.id):
+    elif saga.is_undoable:
         # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
         with suppress(NotRevocable):
             await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON, scope=TenantScope(tenant=chat.tenant))
 
-    if not saga.effects:
-        return ()
     afterwards = await read_withdrawn_saga(client, saga.id)
     return afterwards.effects

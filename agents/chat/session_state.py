@@ -160,7 +160,6 @@ class SessionStatus(FrozenModel):
     tenant: str
     context: ContextRef | None
     turns: tuple[AcceptedTurn, ...]
-    open_saga: str | None
 
 
 class TurnRequest(FrozenModel):
@@ -223,11 +222,11 @@ class StoredTurn(FrozenModel):
     ended: datetime
 
 
-class LateRollbackReports(FrozenModel):
-    """The rollbacks that have ended after their turns, and the context to which their notices are added."""
+class LateRollback(FrozenModel):
+    """A rollback that has ended after its turn, and the context to which its notice is added."""
 
     session: str
     tenant: str
     graph: str
     context: ContextRef | None
-    reports: tuple[SagaReport, ...]
+    report: SagaReport

@@ -14,7 +14,7 @@ from pydantic import Field
 from pydantic_core import to_json
 
 from countermand.agents.chat.session_state import (
-    LateRollbackReports,
+    LateRollback,
     MessageEditRequest,
     StoredTurn,
     TurnRequest,
@@ -188,15 +188,13 @@ class TurnTranscript:
         await self.store.write_turn(self.request.session, self.request.turn, turn)
 
 
-async def add_settlements(
-    store: ConversationStore, late: LateRollbackReports, texts: Sequence[str]
-) -> ContextRef | None:
-    """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
+async def add_settlement(store: ConversationStore, late: LateRollback, text: str) -> ContextRef | None:
+    """Add a notice that says how the rollback of an earlier turn has ended, and return the new context."""
     conversation = await _read(store, late.session, late.tenant, late.context)
     if conversation is None:
         return late.context
-    notices = [as_notice(AIMessage(text), NoticeKind.SETTLEMENT) for text in texts]
-    return await store.write(conversation.adding(notices).as_context(), replacing=conversation.stored)
+    notice = as_notice(AIMessage(text), NoticeKind.SETTLEMENT)
+    return await store.write(conversation.adding([notice]).as_context(), replacing=conversation.stored)
 
 
 def user_message(turn: TurnInput) -> HumanMessage:

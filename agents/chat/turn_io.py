@@ -23,7 +23,6 @@ from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.exception_formatting import as_time
-from countermand.saga.model.ids import BATCH
 from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.model_usage import ModelUsage
@@ -249,7 +248,7 @@ def wait_of(saga: SagaExecutor, approvals: Sequence[ApprovalRequest]) -> BatchLi
 def report_waits(current_wait: Callable[[], BatchLineWait | None]) -> None:
     """Start a task that reports each change of a saga's wait to the batch that started it, if there is one."""
     parent = workflow.info().parent
-    if parent is not None and parent.workflow_id.startswith(BATCH):
+    if parent is not None:
         asyncio.create_task(_report_waits(parent.workflow_id, current_wait))  # noqa: RUF006 - a workflow keeps its tasks
 
 

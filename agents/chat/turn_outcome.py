@@ -44,16 +44,8 @@ class TurnOutcome(StrEnum):
 
 def turn_outcome_of(state: SagaState, *, no_effect: bool) -> TurnOutcome:
     """The outcome of a turn whose saga closed in ``state``; a saga that was left open needs attention."""
-    match state:
-        case SagaState.COMMITTED:
-            return TurnOutcome.NO_EFFECT if no_effect else TurnOutcome.COMMITTED
-        case SagaState.KEPT:
-            return TurnOutcome.KEPT
-        case SagaState.COMPENSATED:
-            return TurnOutcome.COMPENSATED
-        case SagaState.COMPENSATING:
-            return TurnOutcome.COMPENSATING
-        case SagaState.PARTLY_COMPENSATED:
-            return TurnOutcome.PARTLY_COMPENSATED
-        case _:
-            return TurnOutcome.NEEDS_ATTENTION
+    if state is SagaState.OPEN:
+        return TurnOutcome.NEEDS_ATTENTION
+    if state is SagaState.COMMITTED and no_effect:
+        return TurnOutcome.NO_EFFECT
+    return TurnOutcome(state)

@@ -170,7 +170,7 @@ class CountermandPlugin(SimplePlugin):
                 self.graphs.write_notice,
                 self.sessions.answer_message,
                 self.sessions.follow_saga,
-                self.sessions.add_settlements,
+                self.sessions.add_settlement,
                 self.sessions.store_session,
                 self.sessions.reopen_session,
                 result_of_turn,

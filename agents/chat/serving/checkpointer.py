@@ -285,14 +285,12 @@ class RunStartPoint(NamedTuple):
         thread: The thread's id.
         turn: The name of the run's turn, which its checkpoints get as metadata.
         checkpoint_id: The checkpoint that the run starts from; empty for a new thread.
-        cached: That checkpoint, if the cache has it.
         continues: Whether an earlier run of the same turn has written that checkpoint.
     """
 
     thread: str
     turn: str
     checkpoint_id: str
-    cached: CachedCheckpoint | None
     continues: bool
 
 
@@ -317,26 +315,29 @@ class TurnCheckpointer(ThreadedCheckpointer):
         self._written_namespaces: set[str] = set()
         # The outermost graph's checkpoints that need not be read from the store, by their ids.
         self._known_rows: dict[str, SerializedRow] = {}
-        if start.cached is not None:
-            self._known_rows[self.head] = checkpoint_row(self._config_at(self.head), start.cached.plain)
         self._preloaded: CheckpointTuple | None = None
 
-    def preload(self) -> bool:
-        """Read the checkpoint that the run starts from, and return whether it still exists. This call blocks."""
-        self._preloaded = self._read_head()
-        return self._preloaded is not None
+    def preload(self, cached: CachedCheckpoint | None) -> CheckpointTuple | None:
+        """Read the checkpoint that the run starts from, and keep it for the graph's first read. This call blocks."""
+        if cached is None:
+            self._preloaded = self._read_head()
+        else:
+            row = checkpoint_row(self._config_at(self.head), cached.plain)
+            self._known_rows[self.head] = row
+            # A turn has ended with this checkpoint, so no task has written anything after it.
+            self._preloaded = load_checkpoint(self.serde, row, writes=[])
+        return self._preloaded
 
-    def snapshot(self, *, tenant: str, version: int) -> CachedCheckpoint | None:
-        """The run's last checkpoint, for the cache. This call blocks."""
-        row = self._row_at(self.head)
-        return row and CachedCheckpoint.of(row.plain, tenant=tenant, session=self._start.thread, version=version)
+    def head_row(self) -> SerializedRow | None:
+        """The run's last checkpoint, serialized. This call blocks."""
+        return self._row_at(self.head)
 
     def compact(self, previous_turn: str) -> None:
         """After a turn's last checkpoint, delete its others, and shrink that of the previous turn. This call blocks."""
         # A graph's own checkpointer keeps all its checkpoints, which the application may read.
         if not isinstance(self._store, SqlCheckpointer) or self.head == previous_turn:
             return
-        if newest := self._row_at(self.head):
+        if newest := self.head_row():
             self._store.compact(newest, self._row_at(previous_turn))
 
     def _row_at(self, checkpoint_id: str) -> SerializedRow | None:
@@ -371,14 +372,10 @@ class TurnCheckpointer(ThreadedCheckpointer):
     def _read_head(self) -> CheckpointTuple | None:
         if not self.head:
             return None
-        if self.head == self._start.checkpoint_id:
-            if saved := self._preloaded:
-                # The graph may change what it gets, so this is used once.
-                self._preloaded = None
-                return saved
-            if self._start.cached is not None:
-                # A turn has ended with this checkpoint, so no task has written anything after it.
-                return load_checkpoint(self.serde, self._known_rows[self.head], writes=[])
+        if saved := self._preloaded:
+            # The graph may change what it gets, so this is used once.
+            self._preloaded = None
+            return saved
         return self._read(self._config_at(self.head))
 
     @override

@@ -113,6 +113,7 @@ class GraphHost:
         """In an activity, run a graph until it ends or has to wait. Its saga is the activity's workflow by default."""
         try:
             runner = self._runner(given.turn.graph.name, given.turn.graph.lease)
+            runner.check_model(given.turn.model)
         except CountermandError as error:
             raise ApplicationError(str(error), non_retryable=True) from error
         return await runner.run(given, saga)

@@ -67,9 +67,9 @@ from countermand.agents.langgraph.transaction.transaction import (
 from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.agents.messages import from_json, provider_messages
 from countermand.agents.models.allowed_files import check_model_files
-from countermand.agents.models.failures import ModelUnavailable
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
+from countermand.cache.values import CachedCheckpoint
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.errors import CountermandError
@@ -126,13 +126,12 @@ class GraphRunner:
         self._owns_loop = loop is None
         self.store = _EmptyStore() if self.graph.store is None else self.graph.store
 
+    def check_model(self, name: str) -> None:
+        """Raise ``ModelUnavailable`` if a client has named a script that it may not read as its model."""
+        self.context.copy().run(check_model_files, name)
+
     async def run(self, given: GraphRunInput, saga: DeferredSaga | None) -> GraphRunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
-        try:
-            # A client chooses the model's name, which may be the path of a script. It must not read just any file.
-            self.context.copy().run(check_model_files, given.turn.model)
-        except ModelUnavailable as error:
-            raise ApplicationError(str(error), non_retryable=True) from error
         return await _ServedGraphRun(self, given, saga).run()
 
     def close(self) -> None:
@@ -231,7 +230,8 @@ class _ServedGraphRun:
     async def run(self) -> GraphRunOutput:
         resume_from = await self._checkpoint_of_previous_run()
         self._served.continues = bool(resume_from)
-        checkpointer = await self._open_thread(resume_from)
+        checkpointer = self._checkpointer_at(resume_from or self._turn.thread.checkpoint)
+        self._graph.checkpointer = checkpointer
         graph_input = await self._graph_input(checkpointer)
 
         output = await self._run_graph(graph_input)
@@ -269,14 +269,18 @@ class _ServedGraphRun:
 
     async def _graph_input(self, checkpointer: TurnCheckpointer) -> object:
         """Return the user's message, or the resume values for the graph's interrupts, or None to simply continue."""
-        if not self._served.continues:
-            return await self._first_input(has_thread=bool(checkpointer.head))
-        if not self._given.answers:
-            return None
-        # The interrupts come from the checkpoint, because a graph's state omits those of its error handlers.
-        paused = await checkpointer.aget_tuple(self._config)
-        interrupts = pending_interrupts(paused) if paused else ()
-        return resume_command(self._given.answers, interrupts)
+        if not checkpointer.head:
+            return await self._first_input(())
+        start = await asyncio.to_thread(checkpointer.preload, await self._cached_checkpoint())
+        if start is None:
+            raise ApplicationError(EXPIRED, non_retryable=True)
+        if self._served.continues:
+            # The interrupts come from the checkpoint, because a graph's state omits those of its error handlers.
+            return resume_command(self._given.answers, pending_interrupts(start))
+        if isinstance(self._graph.channels["messages"], LastValue):
+            # This field has no reducer, so the input replaces the thread's messages, and has to repeat them.
+            return await self._first_input(start.checkpoint["channel_values"].get("messages", ()))
+        return await self._first_input(())
 
     def _begin(self, deferred: DeferredSaga | None) -> Transaction:
         """Begin the transaction of this run, and attach it to the turn's saga."""
@@ -302,25 +306,16 @@ class _ServedGraphRun:
         transaction.served = self._served
         return transaction
 
-    async def _open_thread(self, resume_from: str) -> TurnCheckpointer:
-        """Give the graph a checkpointer that begins at ``resume_from``, or else where the last turn has ended."""
-        last_turn = self._turn.thread
+    async def _cached_checkpoint(self) -> CachedCheckpoint | None:
+        """The checkpoint that this run starts from, if it is cached. Only those with which turns have ended are."""
         cache = self._runner.conversations.cache
-        cached = None
-        # The cache has only the checkpoints with which turns have ended.
-        if cache is not None and last_turn.digest and not resume_from:
-            cached = await cache.for_tenant(self._tenant).checkpoint(self._thread, last_turn.digest)
+        digest = self._turn.thread.digest
+        if cache is None or not digest or self._served.continues:
+            return None
+        return await cache.for_tenant(self._tenant).checkpoint(self._thread, digest)
 
-        checkpoint_id = resume_from or last_turn.checkpoint
-        checkpointer = self._checkpointer_at(
-            RunStartPoint(self._thread, self._given.name, checkpoint_id, cached, bool(resume_from))
-        )
-        if checkpoint_id and not await asyncio.to_thread(checkpointer.preload):
-            raise ApplicationError(EXPIRED, non_retryable=True)
-        self._graph.checkpointer = checkpointer
-        return checkpointer
-
-    def _checkpointer_at(self, start: RunStartPoint) -> TurnCheckpointer:
+    def _checkpointer_at(self, checkpoint_id: str) -> TurnCheckpointer:
+        start = RunStartPoint(self._thread, self._given.name, checkpoint_id, self._served.continues)
         store = self._store
         # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
         if not isinstance(store, SqlCheckpointer) or self._runner.has_breakpoints:
@@ -334,26 +329,21 @@ class _ServedGraphRun:
         cache = self._runner.conversations.cache
         if cache is None or self._turn.session is None:
             return ""
-        snapshot = await asyncio.to_thread(checkpointer.snapshot, tenant=self._tenant, version=self._turn.turn)
-        if snapshot is None:
+        row = await asyncio.to_thread(checkpointer.head_row)
+        if row is None:
             return ""
+        snapshot = CachedCheckpoint.of(row.plain, tenant=self._tenant, session=self._thread, version=self._turn.turn)
         await cache.for_tenant(self._tenant).put_checkpoint(snapshot)
         return snapshot.digest
 
-    async def _first_input(self, *, has_thread: bool) -> dict[str, Any]:
-        """Build a turn's input: the messages that the thread lacks, then the user's."""
-        messages: list[AnyMessage] = []
-        if has_thread and isinstance(self._graph.channels["messages"], LastValue):
-            # This field has no reducer, so the input replaces the thread's messages, and has to repeat them.
-            state = await self._graph.aget_state(self._config)
-            messages.extend(state.values.get("messages", []))
-
+    async def _first_input(self, repeated: Sequence[AnyMessage]) -> dict[str, Any]:
+        """Build a turn's input: the ``repeated`` messages of its thread, those that it lacks, and then the user's."""
         missing = await self._messages_missing_from_thread()
         new = provider_messages([*missing, user_message(self._turn)])
         # By this id, ``added_messages`` finds where the turn's answer begins.
         new[-1] = new[-1].model_copy(update={"id": self._given.name})
-        messages += [await with_files(self._runner.conversations, message) for message in new]
-        return {"messages": messages}
+        messages = [await with_files(self._runner.conversations, message) for message in new]
+        return {"messages": [*repeated, *messages]}
 
     async def _messages_missing_from_thread(self) -> Sequence[AnyMessage]:
         """The messages since the thread's checkpoint: those of turns that were rolled back, and notices."""
@@ -391,11 +381,10 @@ class _ServedGraphRun:
                 category=ApplicationErrorCategory.BENIGN,
             )
         state = self._transaction.state
-        saga_knows_outcome = isinstance(state, TransactionFinished) and (state.paused or state.report)
-        if self._served.is_lost or not saga_knows_outcome:
+        if self._served.is_lost or not isinstance(state, TransactionFinished) or not (state.paused or state.report):
             # The saga has not heard of this error, as after an outage. Failing the activity lets another run try.
             raise error or CountermandError("the graph stopped without ending its saga")
-        if isinstance(state, TransactionFinished) and state.paused:
+        if state.paused:
             return await self._paused_output(error)
         return GraphRunOutput(is_complete=error is None, seen=self._transaction.reads.state())
 

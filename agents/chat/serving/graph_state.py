@@ -41,8 +41,7 @@ def servable(graph: AnyGraph, begin: TransactionFactory) -> ChatGraph:
     """Return a graph as a wrapped ``StateGraph`` that takes messages. Raises ``CountermandError`` if it takes none."""
     chat_graph = as_chat_graph(graph)
     inputs = cast("Mapping[str, object]", chat_graph.builder.schemas[chat_graph.builder.input_schema])
-    takes_messages = "messages" in inputs and "messages" in chat_graph.channels
-    if not takes_messages:
+    if "messages" not in inputs:
         raise CountermandError(
             "to hold a conversation, the graph must have 'messages' as input: add that field, or run the graph in "
             "your own server and start a worker only for its undos, as in 'countermand worker app:sagas'"
@@ -95,12 +94,12 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
     try:
         # A message adds some levels to the deepest arguments that a call may have.
         whole: Any = well_formed_texts([*as_json(added)], MAX_DEPTH + 8)
+        return from_json(_shortened_to_fit(whole))
     except ValueError:
-        # The messages can't be stored as JSON, so only the text of the answer is kept.
+        # The messages are too many, or can't be stored as JSON, so only the text of the answer is kept.
         last = added[-1]
         text = well_formed(last.text[:MAX_RESULT]) if isinstance(last, AIMessage) else ""
         return [AIMessage(text)]
-    return from_json(_shortened_to_fit(whole))
 
 
 def _start_of_answer(messages: Sequence[BaseMessage], message_id: str) -> int:
@@ -120,18 +119,15 @@ def _without_artifact(message: AIMessage | ToolMessage) -> AnyMessage:
 
 
 def _shortened_to_fit(whole: list[JsonObject]) -> list[JsonObject]:
-    """Cut the messages' texts ever shorter until all fit into a turn's result. Failing that, keep only the answer."""
+    """Cut the messages' texts ever shorter until all fit into a turn's result. Raises ``ValueError``."""
     messages = whole
     longest = _MESSAGES_BYTES
-    while _size(messages) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
+    while _size(messages) > _MESSAGES_BYTES:
+        if longest <= _SHORTEST_TEXT:
+            raise ValueError("the turn has too many messages")
         longest //= 4
         messages = cast("list[JsonObject]", map_texts([*whole], partial(cut_text, longest=longest)))
-    if _size(messages) <= _MESSAGES_BYTES:
-        return messages
-
-    last = messages[-1]
-    answer = last["content"] if last["type"] == "ai" else ""
-    return [{"type": "ai", "content": answer}]
+    return messages
 
 
 def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:

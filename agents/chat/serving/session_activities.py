@@ -22,17 +22,17 @@ from temporalio.client import WorkflowFailureError
 from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.session_state import (
-    LateRollbackReports,
+    LateRollback,
     SessionInput,
     TurnRequest,
     TurnSummary,
     why_number_is_reused,
 )
 from countermand.agents.chat.store import ConversationStore
-from countermand.agents.chat.transcript import TurnTranscript, add_settlements
+from countermand.agents.chat.transcript import TurnTranscript, add_settlement
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
 from countermand.agents.chat.workflows.chat_session import (
-    ADD_SETTLEMENTS,
+    ADD_SETTLEMENT,
     ANSWER_MESSAGE,
     FOLLOW_SAGA,
     STORE_SESSION,
@@ -135,16 +135,14 @@ class SessionActivities:
                 result = await self._result_of_late_message(request, result)
             return await transcript.add_answer(result, has_saga=True)
 
-    @activity.defn(name=ADD_SETTLEMENTS)
-    async def add_settlements(self, late: LateRollbackReports) -> ContextRef | None:
-        """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
+    @activity.defn(name=ADD_SETTLEMENT)
+    async def add_settlement(self, late: LateRollback) -> ContextRef | None:
+        """Add a notice that says how the rollback of an earlier turn has ended, and return the new context."""
         async with heartbeats(sparse=True):
             principal = Principal(tenant=late.tenant)
-            texts: list[str] = []
-            for report in late.reports:
-                request = NoticeRequest(report=report, principal=principal, thread_id=late.session, earlier=True)
-                texts.append(await self.graphs.write_notice(late.graph, request))
-            return await add_settlements(self.store, late, texts)
+            request = NoticeRequest(report=late.report, principal=principal, thread_id=late.session, earlier=True)
+            text = await self.graphs.write_notice(late.graph, request)
+            return await add_settlement(self.store, late, text)
 
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:

@@ -15,7 +15,7 @@ hour it leaves its own state there too, and closes. The next message starts it a
 
 from collections import deque
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from temporalio import workflow
 from temporalio.client import Client
@@ -24,7 +24,7 @@ from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.agents.chat.session_state import (
     AcceptedTurn,
-    LateRollbackReports,
+    LateRollback,
     MessageEditRequest,
     MessageRef,
     SessionInput,
@@ -63,7 +63,7 @@ SHOWN_TURNS = 100
 
 ANSWER_MESSAGE = "answer_message"
 FOLLOW_SAGA = "follow_saga"
-ADD_SETTLEMENTS = "add_settlements"
+ADD_SETTLEMENT = "add_settlement"
 STORE_SESSION = "store_session"
 """The names of ``SessionActivities``."""
 
@@ -86,13 +86,6 @@ UNKNOWN_TURN = "UnknownTurn"
 _OptionalSummary: Any = TurnSummary | None
 
 
-class _AcceptedMessage(NamedTuple):
-    """The id and the content digest of a message, by which a session recognizes a repeat."""
-
-    turn_id: str
-    content: str
-
-
 @workflow.defn(name="ChatSession", sandboxed=False)
 class ChatSession:
     """Runs the turns of a conversation one at a time, in order. Its messages are stored elsewhere."""
@@ -105,7 +98,8 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
 
         # The messages so far. Turns are numbered from 1, and a repeated id belongs to its latest turn.
-        self._accepted = [_AcceptedMessage(*message) for message in zip(start.turn_ids, start.contents, strict=True)]
+        self._turn_ids = [*start.turn_ids]
+        self._contents = [*start.contents]
         self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
         # The messages whose turns have not ended. The first is being answered.
         self._queue = deque(start.queued)
@@ -130,9 +124,8 @@ class ChatSession:
         """Serve turns until the session is idle, closed or cancelled. Continue as new whenever the history is long."""
         # A cancel must not interrupt anything: the running turn rolls back, and the context has to record that too.
         idle_state = await uninterrupted(self._serve(start))
-        is_over = _is_cancelled() or (self._closed and not self._queue)
         state = self._next_input(is_stored=idle_state is not None)
-        if is_over:
+        if self._is_over():
             await uninterrupted(self._close_for_good(is_stored=state.is_stored))
         elif state != idle_state:
             workflow.continue_as_new(state)
@@ -149,18 +142,16 @@ class ChatSession:
         self._is_ending = True
         await workflow.wait_condition(workflow.all_handlers_finished)
         while self._late_reports:
-            await self._add_late_reports()
+            await self._add_late_report()
         return idle_state
 
     async def _serve_turns(self, last_turn: int) -> SessionInput | None:
         """Run turns up to ``last_turn``. Return earlier if the session is idle, ends, or needs a new history."""
         while self._ended_turns < last_turn and not self._must_end():
             if self._late_reports:
-                await self._add_late_reports()
+                await self._add_late_report()
             elif self._queue:
                 await self._run_turn()
-            elif self._closed:
-                break
             elif not await wait_until(self._can_proceed, within=self._start.idle_after, summary="the next message"):
                 idle_state = self._next_input(is_stored=True)
                 await _execute(STORE_SESSION, self._id, idle_state)
@@ -183,8 +174,9 @@ class ChatSession:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
         is_new = self._is_new(message)
         if is_new:
-            self._accepted.append(_AcceptedMessage(message.turn_id, message.content))
-            self._turn_by_id[message.turn_id] = len(self._accepted)
+            self._turn_ids.append(message.turn_id)
+            self._contents.append(message.content)
+            self._turn_by_id[message.turn_id] = len(self._turn_ids)
             self._queue.append(message)
         ticket = self._ticket(self._turn_by_id[message.turn_id])
         return ticket.model_copy(update={"is_repeat": not is_new})
@@ -202,7 +194,7 @@ class ChatSession:
         if self._closed or _is_cancelled():
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
         earlier_turn = self._turn_by_id.get(message.turn_id)
-        if earlier_turn is not None and self._accepted[earlier_turn - 1].content != message.content:
+        if earlier_turn is not None and self._contents[earlier_turn - 1] != message.content:
             raise ApplicationError("its id was used for another message", type=KEY_REUSED)
         if not self._is_new(message):
             # A repeat only gets its ticket, so the remaining checks don't apply.
@@ -213,7 +205,7 @@ class ChatSession:
         # This worker lacks tools of the graph, and so could not undo their calls.
         if missing := set(self._start.graph.tools) - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
-        if len(self._accepted) >= MAX_TURNS:
+        if len(self._turn_ids) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)
         if len(self._queue) > MAX_QUEUED:
             raise ApplicationError(
@@ -228,7 +220,7 @@ class ChatSession:
 
     @wait_for_turn.validator
     def _check_wait_for_turn(self, turn: int) -> None:
-        if turn > len(self._accepted):
+        if turn > len(self._turn_ids):
             raise ApplicationError(f"the session has no turn {turn}: it may have been reset", type=UNKNOWN_TURN)
 
     @workflow.signal(name="countermand.cancel_turn")
@@ -252,9 +244,9 @@ class ChatSession:
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: MessageEditRequest) -> str:
         """Return why an edit would be refused now, or an empty string. Clients check this before undoing anything."""
-        if self._closed or len(self._accepted) >= MAX_TURNS:
+        if self._closed or len(self._turn_ids) >= MAX_TURNS:
             return "the conversation accepts no more messages: start another one"
-        if edit.newest != len(self._accepted):
+        if edit.newest != len(self._turn_ids):
             return "the conversation has continued meanwhile: look at it again"
         if self._ended_turns < edit.newest:
             return "a message is still being answered: wait for it, or stop it"
@@ -272,37 +264,32 @@ class ChatSession:
         """Add a notice to the conversation that says how the rollback of an earlier turn ended."""
         self._late_reports.append(report)
 
-    async def _add_late_reports(self) -> None:
-        """Add notices of late rollbacks to the context. This runs between turns, so that no turn overwrites them."""
-        reports = tuple(self._late_reports)
-        late = LateRollbackReports(
+    async def _add_late_report(self) -> None:
+        """Add the oldest late report to the context. This runs between turns, so that no turn overwrites it."""
+        report = self._late_reports.pop(0)
+        late = LateRollback(
             session=self._id,
             tenant=self._start.tenant,
             graph=self._start.graph.name,
             context=self._context,
-            reports=reports,
+            report=report,
         )
-        self._context = await _execute(ADD_SETTLEMENTS, late, result_type=ContextRef | None)
-        # More reports may have arrived meanwhile.
-        del self._late_reports[: len(reports)]
+        self._context = await _execute(ADD_SETTLEMENT, late, result_type=ContextRef | None)
 
-        for report in reports:
-            if is_unresolved(report):
-                self._unresolved_sagas.add(report.id)
-            else:
-                self._unresolved_sagas.discard(report.id)
-            if report.id == self._open_saga:
-                # It has ended between two turns, as when no reply came in time. The next message begins another.
-                self._open_saga = None
+        if is_unresolved(report):
+            self._unresolved_sagas.add(report.id)
+        else:
+            self._unresolved_sagas.discard(report.id)
+        if report.id == self._open_saga:
+            # It has ended between two turns, as when no reply came in time. The next message begins another.
+            self._open_saga = None
 
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
-        turns = range(1, len(self._accepted) + 1)
+        turns = range(1, len(self._turn_ids) + 1)
         newest = tuple(self._ticket(turn) for turn in turns[-SHOWN_TURNS:])
-        return SessionStatus(
-            session=self._id, tenant=self._start.tenant, context=self._context, turns=newest, open_saga=self._open_saga
-        )
+        return SessionStatus(session=self._id, tenant=self._start.tenant, context=self._context, turns=newest)
 
     @workflow.query(name="countermand.facts")
     def facts(self) -> SessionFacts:
@@ -350,7 +337,7 @@ class ChatSession:
         return AcceptedTurn(
             turn=turn,
             saga_id=turn_id_of(self._id, turn),
-            turn_id=self._accepted[turn - 1].turn_id,
+            turn_id=self._turn_ids[turn - 1],
             state=self._state_of(turn),
         )
 
@@ -360,11 +347,15 @@ class ChatSession:
         return TurnState.RUNNING if turn == self._ended_turns + 1 else TurnState.QUEUED
 
     def _can_proceed(self) -> bool:
-        return bool(self._queue or self._late_reports) or self._closed or self._must_end()
+        return bool(self._queue or self._late_reports) or self._must_end()
+
+    def _is_over(self) -> bool:
+        """Whether the conversation has had its last turn."""
+        return _is_cancelled() or (self._closed and not self._queue)
 
     def _must_end(self) -> bool:
         """Whether this run starts no further turn."""
-        return _is_cancelled() or self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
+        return self._is_over() or self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
 
     async def _run_turn(self) -> None:
         """Run the next turn to its end, and record how it has ended."""
@@ -435,7 +426,7 @@ class ChatSession:
 
     def _news(self) -> object:
         """What makes the session look at the running turn's saga at once: its signal, a cancel, or another message."""
-        return self._decided_turn, self._cancel_reason(), len(self._accepted)
+        return self._decided_turn, self._cancel_reason(), len(self._turn_ids)
 
     async def _follow_saga(self, failure: RunFailure | None) -> TurnSummary | None:
         return await _execute(FOLLOW_SAGA, self._request(), failure, result_type=_OptionalSummary)
@@ -469,8 +460,8 @@ class ChatSession:
             update={
                 "is_stored": is_stored,
                 "context": self._context,
-                "turn_ids": tuple(message.turn_id for message in self._accepted),
-                "contents": tuple(message.content for message in self._accepted),
+                "turn_ids": tuple(self._turn_ids),
+                "contents": tuple(self._contents),
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
                 "unresolved_sagas": tuple(sorted(self._unresolved_sagas)),

@@ -136,9 +136,10 @@ class GraphTurn(ApplicationSaga):
     @workflow.init
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
-        # The turn that is being answered, or was answered last; and the newest for which the session waits.
+        # The turn that is being answered, or was answered last; and the newest that the session has sent.
         self._turn = turn
-        self._awaited_turn: TurnInput | None = None
+        self._newest_turn = turn
+        self._session_waits = False
         self._awaits_message = False
         self._last_result: TurnResult | None = None
         # What the current turn has produced so far, and how many of the guard's verdicts belong to earlier turns.
@@ -188,8 +189,9 @@ class GraphTurn(ApplicationSaga):
     def continue_turn(self, turn: TurnInput, failure: RunFailure | None) -> None:
         """Answer a turn, and then signal its session. ``failure`` ends the session's run, unless that has returned."""
         self._first_run = self._first_run or failure
-        if turn.turn >= (self._awaited_turn or self._turn).turn:
-            self._awaited_turn = turn
+        if turn.turn >= self._newest_turn.turn:
+            self._newest_turn = turn
+            self._session_waits = True
 
     @workflow.query(name="countermand.last_result")
     def last_result(self) -> TurnResult | None:
@@ -198,8 +200,8 @@ class GraphTurn(ApplicationSaga):
 
     async def _publish(self, result: TurnResult) -> None:
         self._last_result = result
-        if self._awaited_turn:
-            await self._signal_session(self._awaited_turn.turn)
+        if self._session_waits:
+            await self._signal_session(self._newest_turn.turn)
 
     async def _signal_session(self, turn: int, run_id: str | None = None) -> bool:
         return await uninterrupted(signal_workflow(self._turn.session or "", TURN_DECIDED, turn, run_id=run_id))
@@ -240,14 +242,11 @@ class GraphTurn(ApplicationSaga):
         await self._publish(result)
         self._saga.check_open()
 
-        def newest() -> TurnInput:
-            return self._awaited_turn or self._turn
-
         if not await wait_until(
-            lambda: newest().turn > result.turn, within=self._lease.duration, summary="the next message"
+            lambda: self._newest_turn.turn > result.turn, within=self._lease.duration, summary="the next message"
         ):
             raise SagaFailed(RollbackCause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
-        self._turn = newest()
+        self._turn = self._newest_turn
         self._awaits_message = False
         self._record_message()
         self._output = GraphRunOutput()
@@ -378,9 +377,9 @@ class GraphTurn(ApplicationSaga):
 
     async def _after_wait(self, run: GraphRunInput, waits: RunWaitConditions, checkpoint: str) -> GraphRunInput:
         """Wait for what has stopped a run, and return the input of the run that continues from its checkpoint."""
-        resume_values = await self._wait_for(waits)
         # A run whose worker has exited waits for nothing, and no person has been asked.
         has_waited = waits != RunWaitConditions()
+        resume_values = await self._wait_for(waits) if has_waited else {}
         return run.model_copy(update={"checkpoint": checkpoint, "answers": resume_values, "has_waited": has_waited})
 
     async def _next_run(self, run: GraphRunInput) -> GraphRunOutput | RunFailure:
@@ -430,13 +429,12 @@ class GraphTurn(ApplicationSaga):
             return await self._resolve_interrupts(waits.questions)
 
         def is_any_wait_over() -> bool:
-            open_approvals = [approval.id for approval in self._guard.approvals.pending]
-            if any(approval not in open_approvals for approval in waits.approvals):
+            open_approvals = {approval.id for approval in self._guard.approvals.pending}
+            if not open_approvals.issuperset(waits.approvals):
                 return True
             return any(step not in self._saga.pending for step in waits.pending)
 
-        if waits.approvals or waits.pending:
-            await workflow.wait_condition(lambda: self._is_over() or is_any_wait_over())
+        await workflow.wait_condition(lambda: self._is_over() or is_any_wait_over())
         return {}
 
     async def _resolve_interrupts(self, interrupts: Mapping[str, Sequence[InterruptApprovalArgs]]) -> JsonObject:

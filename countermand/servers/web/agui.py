@@ -41,8 +41,8 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState, parse_turn_id
-from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.client import read_newest_request
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState, parse_turn_id, turn_id_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe
@@ -240,9 +240,9 @@ def _not_yet_streamed(answer: str, streamed: str) -> str:
 
 
 async def _own_turn(call: RequestContext, saga_id: str) -> AcceptedTurn:
-    """The turn to follow for a saga: its own, or for a saga that spans messages, the session's running turn.
+    """The turn to follow for a saga: its own, or for a saga that spans messages, the newest of them.
 
-    If none is running, it is the saga's first turn. Its state is always ``RUNNING``, even if that turn has ended.
+    Its state is always ``RUNNING``, even if that turn has ended.
 
     Raises:
         NotFound: The saga is not in one of the user's conversations.
@@ -252,11 +252,11 @@ async def _own_turn(call: RequestContext, saga_id: str) -> AcceptedTurn:
         raise NotFound(f"turn {saga_id!r}")
     session, number = found
     await sessions.find(call, session, Permission.CHAT, must_exist=True)
-    first = AcceptedTurn(turn=number, saga_id=saga_id, turn_id=saga_id, state=TurnState.RUNNING)
-    status = await call.site.client.get_workflow_handle(session).query(ChatSession.status)
-    if status.open_saga != saga_id:
-        return first
-    return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
+    newest = await read_newest_request(call.site.client, session)
+    if newest and newest.saga_id == saga_id:
+        number = newest.turn
+    turn_id = turn_id_of(session, number)
+    return AcceptedTurn(turn=number, saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
 
 
 def _decision(entry: ResumeEntry) -> ApprovalInput:
