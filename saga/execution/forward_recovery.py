@@ -62,6 +62,7 @@ from countermand.saga.model.errors import FaultKind
 from countermand.saga.model.reports import CauseKind, CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 from countermand.saga.model.workflow_helpers import missed_heartbeat, uninterrupted, wait_until, workflow_logger
+from countermand.saga.pipeline.attempts import CALLER_LEFT
 
 NO_RESULT = "it landed, but its result is not known, or is too large"
 
@@ -255,7 +256,9 @@ class ForwardRecovery:
         not_called = NOT_CALLED in reason.details
         if not_called:
             # The code's caller has left. The run that takes its place can make the call.
-            kind = FaultKind.REJECTED if has_next_caller else FaultKind.PERMANENT
+            # So can the retry of a node that has timed out. An unknown outcome would end the saga before that retry.
+            awaits_retry = reason.message == CALLER_LEFT and self._step.forward.has_unanswered_attempt
+            kind = FaultKind.REJECTED if has_next_caller or awaits_retry else FaultKind.PERMANENT
         else:
             # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
             kind = FaultKind.UNRECOGNIZED if self._step.forward.has_unanswered_attempt else FaultKind.PERMANENT

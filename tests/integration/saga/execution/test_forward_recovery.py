@@ -9,13 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import product
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import httpx
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import ModelRetryMiddleware, ToolRetryMiddleware
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import NodeTimeoutError
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import RetryPolicy
 
 from countermand import (
     Call,
@@ -100,6 +103,32 @@ def test_a_key_outlasts_more_than_three_failures(sagas: Countermand, api: FlakyA
 
     assert state_after(sagas, agent_with(api.tool("key"), "a")) is SagaState.COMMITTED
     assert api.drain() == {"a": 1}
+
+
+async def test_a_resend_that_is_due_between_a_nodes_timeout_and_its_retry_is_left_to_that_retry(
+    sagas: Countermand,
+) -> None:
+    executions: list[MessagesState] = []
+    keys: set[str] = set()
+
+    @compensable(undo=lambda _: None, undo_by="fenced_key")
+    async def order_late(what: str, idempotency_key: str) -> str:
+        """Lose each answer until the node is retried."""
+        keys.add(idempotency_key)
+        if len(executions) == 1:
+            raise TimeoutError
+        return what
+
+    async def node(state: MessagesState) -> None:
+        executions.append(state)
+        await cast("Any", order_late)("a")
+
+    retry = RetryPolicy(initial_interval=2, jitter=False, retry_on=NodeTimeoutError)
+    builder: Any = StateGraph(MessagesState)
+    graph = builder.add_node(node, timeout=1, retry_policy=retry).add_edge(START, "node").compile()
+
+    assert (await sagas.wrap(graph).ainvoke(GO)).report.state is SagaState.COMMITTED
+    assert len(keys) == 1
 
 
 def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand) -> None:
