@@ -15,7 +15,7 @@ hour it leaves its own state there too, and closes. The next message starts it a
 
 from collections import deque
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from temporalio import workflow
 from temporalio.client import Client
@@ -86,6 +86,13 @@ UNKNOWN_TURN = "UnknownTurn"
 _OptionalSummary: Any = TurnSummary | None
 
 
+class _AcceptedMessage(NamedTuple):
+    """The id and the content digest of a message, by which a session recognizes a repeat."""
+
+    turn_id: str
+    content: str
+
+
 @workflow.defn(name="ChatSession", sandboxed=False)
 class ChatSession:
     """Runs the turns of a conversation one at a time, in order. Its messages are stored elsewhere."""
@@ -98,8 +105,7 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
 
         # The messages so far. Turns are numbered from 1, and a repeated id belongs to its latest turn.
-        self._turn_ids = [*start.turn_ids]
-        self._contents = [*start.contents]
+        self._accepted = [_AcceptedMessage(*message) for message in zip(start.turn_ids, start.contents, strict=True)]
         self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
         # The messages whose turns have not ended. The first is being answered.
         self._queue = deque(start.queued)
@@ -174,9 +180,8 @@ class ChatSession:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
         is_new = self._is_new(message)
         if is_new:
-            self._turn_ids.append(message.turn_id)
-            self._contents.append(message.content)
-            self._turn_by_id[message.turn_id] = len(self._turn_ids)
+            self._accepted.append(_AcceptedMessage(message.turn_id, message.content))
+            self._turn_by_id[message.turn_id] = len(self._accepted)
             self._queue.append(message)
         ticket = self._ticket(self._turn_by_id[message.turn_id])
         return ticket.model_copy(update={"is_repeat": not is_new})
@@ -194,7 +199,7 @@ class ChatSession:
         if self._closed or _is_cancelled():
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
         earlier_turn = self._turn_by_id.get(message.turn_id)
-        if earlier_turn is not None and self._contents[earlier_turn - 1] != message.content:
+        if earlier_turn is not None and self._accepted[earlier_turn - 1].content != message.content:
             raise ApplicationError("its id was used for another message", type=KEY_REUSED)
         if not self._is_new(message):
             # A repeat only gets its ticket, so the remaining checks don't apply.
@@ -205,7 +210,7 @@ class ChatSession:
         # This worker lacks tools of the graph, and so could not undo their calls.
         if missing := set(self._start.graph.tools) - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
-        if len(self._turn_ids) >= MAX_TURNS:
+        if len(self._accepted) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)
         if len(self._queue) > MAX_QUEUED:
             raise ApplicationError(
@@ -220,7 +225,7 @@ class ChatSession:
 
     @wait_for_turn.validator
     def _check_wait_for_turn(self, turn: int) -> None:
-        if turn > len(self._turn_ids):
+        if turn > len(self._accepted):
             raise ApplicationError(f"the session has no turn {turn}: it may have been reset", type=UNKNOWN_TURN)
 
     @workflow.signal(name="countermand.cancel_turn")
@@ -244,9 +249,9 @@ class ChatSession:
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: MessageEditRequest) -> str:
         """Return why an edit would be refused now, or an empty string. Clients check this before undoing anything."""
-        if self._closed or len(self._turn_ids) >= MAX_TURNS:
+        if self._closed or len(self._accepted) >= MAX_TURNS:
             return "the conversation accepts no more messages: start another one"
-        if edit.newest != len(self._turn_ids):
+        if edit.newest != len(self._accepted):
             return "the conversation has continued meanwhile: look at it again"
         if self._ended_turns < edit.newest:
             return "a message is still being answered: wait for it, or stop it"
@@ -287,7 +292,7 @@ class ChatSession:
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
-        turns = range(1, len(self._turn_ids) + 1)
+        turns = range(1, len(self._accepted) + 1)
         newest = tuple(self._ticket(turn) for turn in turns[-SHOWN_TURNS:])
         return SessionStatus(session=self._id, tenant=self._start.tenant, context=self._context, turns=newest)
 
@@ -337,7 +342,7 @@ class ChatSession:
         return AcceptedTurn(
             turn=turn,
             saga_id=turn_id_of(self._id, turn),
-            turn_id=self._turn_ids[turn - 1],
+            turn_id=self._accepted[turn - 1].turn_id,
             state=self._state_of(turn),
         )
 
@@ -426,7 +431,7 @@ class ChatSession:
 
     def _news(self) -> object:
         """What makes the session look at the running turn's saga at once: its signal, a cancel, or another message."""
-        return self._decided_turn, self._cancel_reason(), len(self._turn_ids)
+        return self._decided_turn, self._cancel_reason(), len(self._accepted)
 
     async def _follow_saga(self, failure: RunFailure | None) -> TurnSummary | None:
         return await _execute(FOLLOW_SAGA, self._request(), failure, result_type=_OptionalSummary)
@@ -460,8 +465,8 @@ class ChatSession:
             update={
                 "is_stored": is_stored,
                 "context": self._context,
-                "turn_ids": tuple(self._turn_ids),
-                "contents": tuple(self._contents),
+                "turn_ids": tuple(message.turn_id for message in self._accepted),
+                "contents": tuple(message.content for message in self._accepted),
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
                 "unresolved_sagas": tuple(sorted(self._unresolved_sagas)),
