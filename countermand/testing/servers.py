@@ -19,8 +19,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from temporalio.api.namespace.v1 import UpdateNamespaceInfo
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest
-from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
+from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest, UpdateNamespaceRequest
 from temporalio.client import Client, Plugin
 from temporalio.plugin import SimplePlugin
 from temporalio.runtime import Runtime
@@ -36,6 +37,7 @@ from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
 from countermand.saga.storage.database import open_database
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
@@ -63,6 +65,10 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
     """
     plugin = plugin or CountermandPlugin(load_tools(Settings().app))
     async with _temporary_database() as database, await _start_local([plugin, database]) as env:
+        marked = UpdateNamespaceInfo(data={TEST_NAMESPACE: "true"})
+        await env.client.workflow_service.update_namespace(
+            UpdateNamespaceRequest(namespace=env.client.namespace, update_info=marked)
+        )
         yield env.client
 
 
@@ -95,7 +101,7 @@ def _process_server() -> WorkflowEnvironment:
 
 async def _register(client: Client, namespace: str) -> None:
     """Create a namespace with the retention and the search attributes that Countermand requires."""
-    request = RegisterNamespaceRequest(namespace=namespace)
+    request = RegisterNamespaceRequest(namespace=namespace, data={TEST_NAMESPACE: "true"})
     request.workflow_execution_retention_period.FromTimedelta(RETENTION_AT_LEAST)
     await client.workflow_service.register_namespace(request)
     attributes: dict[str, Any] = {key.name: key.indexed_value_type for key in SEARCH_ATTRIBUTES}

@@ -178,7 +178,8 @@ class SagaCountRow(LogTables):
 class LockRow(LogTables):
     """A step's position in the queue of a lock (``saga/locks/table.py``). ``lock`` and ``account`` are digests.
 
-    ``first_since`` is 0 while another saga is ahead. ``LockRequest`` explains the other columns.
+    ``first_since`` is 0 while another saga is ahead, and ``waits_until`` is null once the request is granted.
+    ``LockRequest`` explains the other columns.
     """
 
     __tablename__ = "saga_locks"
@@ -193,7 +194,7 @@ class LockRow(LogTables):
     account: Mapped[str] = mapped_column(String(128))
     requested: Mapped[int] = mapped_column(BigInteger)
     first_since: Mapped[int] = mapped_column(BigInteger)
-    granted: Mapped[bool]
+    waits_until: Mapped[int | None] = mapped_column(BigInteger)
     hidden_for: Mapped[int] = mapped_column(BigInteger)
 
 
@@ -227,14 +228,22 @@ class ReservationRow(LogTables):
     counted: Mapped[bool]
 
 
-class DatabaseRow(LogTables):
-    """One row: the database's random id, and a number that grows with each change of the rows that sagas share."""
+class NamespaceRow(LogTables):
+    """A Temporal namespace that keeps its shared rows here. Each declared restore gives it a new, random epoch."""
 
-    __tablename__ = "countermand_database"
+    __tablename__ = "countermand_namespaces"
 
-    singleton: Mapped[bool] = mapped_column(primary_key=True)
-    id: Mapped[str] = mapped_column(String(32))
-    revision: Mapped[int] = mapped_column(BigInteger)
+    name: Mapped[str] = mapped_column(Text, primary_key=True)
+    epoch: Mapped[str] = mapped_column(String(32))
+
+
+class WriterRow(LogTables):
+    """How often a machine has changed the shared rows of a namespace."""
+
+    __tablename__ = "countermand_writers"
+
+    id: Mapped[str] = mapped_column(String(32), primary_key=True)
+    writes: Mapped[int] = mapped_column(BigInteger)
 
 
 class KeyRotationRow(LogTables):

@@ -9,7 +9,7 @@ identifies a log, also after it was restored on another server. An empty log has
 machine has signed a head at that address, and otherwise it is new.
 
 A lock is taken long before its saga appends to the log. So the rows that sagas share have a watermark of their own,
-``<database>.revision``.
+``<namespace>.writes`` (``saga/records/shared_database.py``).
 """
 
 import uuid
@@ -18,13 +18,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from pydantic import ValidationError
+from pydantic import Field, ValidationError
 from sqlalchemy import Connection, bindparam, select
 
 from countermand._files import make_private_folder
 from countermand.saga.audit.chain import AuditReceipt, TreeHead, canonical_json, sha256
 from countermand.saga.audit.database import MerkleNodeRow, ReceiptRow, TreeHeadRow
 from countermand.saga.model.errors import AuditLogRewound
+from countermand.saga.model.types import FrozenModel
 
 RESTORES = "countermand/restore"
 """The pseudo saga id under which the log stores the entries that declare a restore."""
@@ -49,16 +50,13 @@ class LogId(NamedTuple):
         return self.address == other.address
 
 
-class DatabaseRevision(NamedTuple):
-    """The columns of the ``DatabaseRow``."""
+class WriteCount(FrozenModel):
+    """How often a machine has changed a namespace's shared rows. ``writer`` is the machine's random id."""
 
-    database_id: str
-    number: int
-
-    @property
-    def file_name(self) -> str:
-        """The name of its watermark. It is a digest, because stored data must not choose a path."""
-        return f"{sha256(self.database_id.encode())[:16]}.revision"
+    writer: str
+    writes: int = 0
+    epoch: str = ""
+    time: datetime = Field(default_factory=lambda: datetime.now(UTC))
 
 
 class WatermarkStore:
@@ -83,17 +81,17 @@ class WatermarkStore:
         """Keep a head that the log has committed."""
         self._write(f"{log.first_leaf}.{log.address}.json", canonical_json(head))
 
-    def advance_revision(self, revision: DatabaseRevision) -> None:
-        """Keep a revision that the database has committed."""
-        self._write(revision.file_name, str(revision.number).encode())
+    def keep_write_count(self, namespace: str, count: WriteCount) -> None:
+        """Keep a count that the database has committed."""
+        self._write(_file_of_count(namespace), count.model_dump_json().encode())
 
-    def check_revision(self, new: DatabaseRevision) -> None:
-        """Raise ``AuditLogRewound`` if this machine has already committed the revision that a write is about to get."""
-        path = self._folder / new.file_name
-        # A power failure may leave an empty file.
-        with suppress(FileNotFoundError, ValueError):
-            if int(path.read_bytes()) >= new.number:
-                raise AuditLogRewound(datetime.fromtimestamp(path.stat().st_mtime, UTC))
+    def last_write_count(self, namespace: str) -> WriteCount:
+        """The count that was kept last, or that of a new machine."""
+        try:
+            return WriteCount.model_validate_json((self._folder / _file_of_count(namespace)).read_bytes())
+        except (FileNotFoundError, ValidationError):
+            # A power failure may leave an empty file.
+            return WriteCount(writer=uuid.uuid4().hex)
 
     def check(self, connection: Connection) -> None:
         """Raise ``AuditLogRewound`` if the log lacks its watermark, and no later restore was declared.
@@ -133,3 +131,7 @@ class WatermarkStore:
             with suppress(ValidationError):
                 watermarks[LogId(first_leaf, address)] = TreeHead.model_validate_json(path.read_bytes())
         return watermarks
+
+
+def _file_of_count(namespace: str) -> str:
+    return f"{sha256(namespace.encode())[:16]}.writes"

@@ -11,7 +11,7 @@ The second part of the module looks up ``once_per`` actions, whose names are loc
 
 import asyncio
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -34,6 +34,8 @@ from countermand.saga.locks.messages import (
     LOCK_IS_FREE,
     RELEASE_LOCKS,
     REQUEST_LOCKS,
+    REQUEST_TIMEOUT,
+    UNANSWERED,
     LockRelease,
     LockRequest,
     LockResponse,
@@ -67,12 +69,11 @@ _HOLDER_CHECK_INTERVAL = timedelta(seconds=2)
 So a queue that moves gets no such requests, and one that stalls gets about as many as its first waiter sends.
 """
 
-_REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=2)
+_ONCE = RetryPolicy(maximum_attempts=1)
 
 _RELEASE_TIMEOUT = timedelta(seconds=3)
 """How long an unavailable database, or a lost worker, may delay the end of a saga."""
 
-_UNANSWERED = LockResponse(state="unanswered")
 
 _FIND_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 
@@ -82,12 +83,18 @@ _NamesByStep = dict[str, tuple[str, ...]]
 
 @dataclass
 class _PendingLockRequest:
-    """A request that a step waits for, its latest response, and whether a lock was released since it was sent."""
+    """A request that a step waits for, and its latest response.
+
+    Attributes:
+        is_signalled: Whether one of its locks was released since it was last sent.
+        is_slow: Whether a local activity got no response in its short time. Regular activities then repeat it.
+    """
 
     request: LockRequest
     step_no: int
-    response: LockResponse = _UNANSWERED
+    response: LockResponse = UNANSWERED
     is_signalled: bool = False
+    is_slow: bool = False
 
     @property
     def is_decided(self) -> bool:
@@ -211,14 +218,7 @@ class StepLocks:
         pending = _PendingLockRequest(request, call.step_no)
         self._open[request.id] = pending
         try:
-            await _ask(pending)
-            # The time left comes from a response, since a replay may advance this workflow's clock differently around
-            # a local activity.
-            left = request.timeout if pending.response is _UNANSWERED else pending.response.left
-            while not pending.is_decided and left > timedelta():
-                await _wait_for_grant(pending, left)
-                # There is more time if the lock has got another holder.
-                left = pending.response.left
+            await _wait_for_decision(pending)
         finally:
             del self._open[request.id]
         _check_granted(pending.response, call, request.timeout)
@@ -240,6 +240,22 @@ def _request_for(call: StepContext, names: _NamesByStep, timeout: timedelta) -> 
         at=workflow.now(),
         timeout=timeout,
     )
+
+
+async def _wait_for_decision(pending: _PendingLockRequest) -> None:
+    """Repeat a request until it is decided, or has waited for its timeout: for one holder, or for the database."""
+    await _ask(pending)
+    left_for_outage = pending.request.timeout
+    while not pending.is_decided:
+        # The time left comes from a response, since a replay may advance this workflow's clock differently around a
+        # local activity. There is more time if the lock has got another holder.
+        left = pending.response.left
+        if pending.response == UNANSWERED:
+            left = left_for_outage
+            left_for_outage = timedelta()
+        if left <= timedelta():
+            return
+        await _wait_for_grant(pending, left)
 
 
 async def _wait_for_grant(pending: _PendingLockRequest, within: timedelta) -> None:
@@ -265,22 +281,37 @@ async def _wait_for_grant(pending: _PendingLockRequest, within: timedelta) -> No
 async def _ask(pending: _PendingLockRequest) -> None:
     """Send a request, for the first time or again, and record the response."""
     pending.is_signalled = False
-    try:
-        pending.response = await run_local_activity(
-            REQUEST_LOCKS,
-            pending.request,
-            workflow.now(),
-            result_type=LockResponse,
-            activity_id=f"{LOCK}{pending.step_no}",
-            retry_policy=_REQUEST_RETRIES,
+    args = [pending.request, workflow.now()]
+    if not pending.is_slow:
+        activity_id = f"{LOCK}{pending.step_no}"
+        pending.response = await _response_of(
+            run_local_activity(
+                REQUEST_LOCKS, *args, result_type=LockResponse, activity_id=activity_id, retry_policy=_ONCE
+            )
         )
+        pending.is_slow = pending.response == UNANSWERED
+    if pending.is_slow:
+        pending.response = await _response_of(
+            workflow.execute_activity(
+                REQUEST_LOCKS,
+                args=args,
+                result_type=LockResponse,
+                start_to_close_timeout=REQUEST_TIMEOUT,
+                retry_policy=_ONCE,
+            )
+        )
+
+
+async def _response_of(asking: Awaitable[LockResponse]) -> LockResponse:
+    try:
+        return await asking
     except FailureError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error
         reason = error.cause or error
         if isinstance(reason, ApplicationError) and reason.type == NoDatabase.__name__:
             raise ToolBusy(reason.message) from error
-        pending.response = _UNANSWERED
+        return UNANSWERED
 
 
 def _check_granted(response: LockResponse, call: StepContext, within: timedelta) -> None:
@@ -306,7 +337,7 @@ async def _release(release: LockRelease) -> None:
             RELEASE_LOCKS,
             release,
             start_to_close_timeout=_RELEASE_TIMEOUT,
-            retry_policy=RetryPolicy(maximum_attempts=1),
+            retry_policy=_ONCE,
         )
     except ActivityError:
         # The run before a reset may have started it.

@@ -11,9 +11,11 @@ A saga may end without a release, as when it is terminated before its first call
 Temporal about the sagas that block it.
 """
 
+import asyncio
+import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
@@ -27,6 +29,8 @@ from countermand.saga.locks.messages import (
     LOCK_IS_FREE,
     RELEASE_LOCKS,
     REQUEST_LOCKS,
+    REQUEST_TIMEOUT,
+    UNANSWERED,
     LockRelease,
     LockRequest,
     LockResponse,
@@ -35,25 +39,37 @@ from countermand.saga.locks.messages import (
     user_digest,
 )
 from countermand.saga.locks.table import LockTable, QueueEntry, Waiter
-from countermand.saga.model.errors import NoDatabase
-from countermand.saga.model.local_activities import attempt_timeout
+from countermand.saga.model.errors import AuditError, NoDatabase
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.records.shared_database import database_of
-from countermand.saga.records.statements import EPOCH
+from countermand.saga.records.statements import EPOCH, microseconds
 
 T = TypeVar("T")
 
+_LOCAL_TIMEOUT_SECONDS = 1
+"""A local activity holds up its workflow task, and with it the saga's other calls and its process's admission."""
+
 
 @activity.defn(name=REQUEST_LOCKS)
-@attempt_timeout(timedelta(seconds=10))
 async def request_locks(request: LockRequest, now: datetime) -> LockResponse:
     """Request locks. ``now`` is the workflow's time, so that no wait depends on a worker's clock."""
-    client = activity.client()
+    try:
+        async with asyncio.timeout(_LOCAL_TIMEOUT_SECONDS if activity.info().is_local else REQUEST_TIMEOUT.seconds):
+            return await _request_past_abandoned(activity.client(), request, now)
+    except TimeoutError:
+        return UNANSWERED
+    except AuditError as error:
+        # In an outage, a traceback for each request of each waiter would keep the worker busy.
+        logging.getLogger("countermand").warning("%s waits for its locks: %s", request.workflow_id, error)
+        return UNANSWERED
+
+
+async def _request_past_abandoned(client: Client, request: LockRequest, now: datetime) -> LockResponse:
     while True:
         response, blockers = await _change_table(client, partial(LockTable.request, request=request, now=now))
         # One request may block several locks.
         by_request = {blocker.request: blocker for blocker in blockers}
-        abandoned = [blocker for blocker in by_request.values() if await _is_abandoned(client, blocker)]
+        abandoned = [blocker for blocker in by_request.values() if await _is_abandoned(client, blocker, now)]
         if not abandoned:
             return response
         for blocker in abandoned:
@@ -91,9 +107,12 @@ async def _change_table(client: Client, change: Callable[[LockTable], T]) -> T:
     return await database_of(client).write(lambda connection: change(LockTable(connection, client.namespace)))
 
 
-async def _is_abandoned(client: Client, blocker: QueueEntry) -> bool:
+async def _is_abandoned(client: Client, blocker: QueueEntry, now: datetime) -> bool:
     """Whether a request is no longer needed. Once it was granted, the recovery of its saga may need it too."""
-    if not blocker.granted:
+    if blocker.waits_until is not None:
+        if blocker.waits_until < microseconds(now):
+            # Its application may have no worker left. If it does ask again, it joins the end of the queue.
+            return True
         waiter = await describe_workflow(client, blocker.workflow)
         if waiter is None or waiter.status is not WorkflowExecutionStatus.RUNNING:
             return True

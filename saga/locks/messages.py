@@ -11,6 +11,8 @@ from countermand.saga.model.types import FrozenModel, Principal, StepContext
 REQUEST_LOCKS = "countermand.request_locks"
 RELEASE_LOCKS: Final = "countermand.release_locks"
 
+REQUEST_TIMEOUT = timedelta(seconds=10)
+
 LOCK_IS_FREE = "countermand.lock_is_free"
 """The signal that tells a saga to repeat a request. It grants nothing, so it may be late, lost or doubled."""
 
@@ -71,6 +73,9 @@ class LockResponse(FrozenModel):
     same_user: bool = False
     ahead: int = 1
     left: timedelta = timedelta()
+
+
+UNANSWERED = LockResponse(state="unanswered")
 
 
 def lock_owner(call: StepContext) -> str:

@@ -51,8 +51,13 @@ class QueueEntry(NamedTuple):
     account: str
     requested: int
     first_since: int
-    granted: bool
+    waits_until: int | None
     hidden_for: int
+
+    @property
+    def granted(self) -> bool:
+        """Whether its call may have been made. Only then does it outlast its workflow, and any timeout."""
+        return self.waits_until is None
 
 
 # Each request or release runs these, and building a statement takes longer than running it.
@@ -81,13 +86,13 @@ class LockTable:
         queues = self._queues(names)
         added = self._join(queues, request, now)
         blockers = [queue[0] for queue in queues.values() if queue[0].owner != request.owner]
-        if added:
-            self.connection.execute(insert(LockRow), [entry._asdict() for entry in added])
         if not blockers:
-            self._grant(request)
+            self._store(request, added, waits_until=None)
             hidden_until = self._hidden_until(names) if request.hidden_for else None
             return LockResponse(state="granted", hidden_until=hidden_until), ()
 
+        deadline = _deadline_of(request, blockers)
+        self._store(request, added, waits_until=microseconds(deadline))
         is_deadlock = bool(added) and self._waits_for_itself(request.owner)
         if is_deadlock:
             self._delete(LockRow.request == request.id, now)
@@ -98,7 +103,7 @@ class LockTable:
             behind=shown.workflow,
             same_user=shown.account == request.user,
             ahead=[entry.owner for entry in queues[shown.lock]].index(request.owner),
-            left=_deadline_of(request, blockers) - now,
+            left=deadline - now,
         )
         return response, blockers
 
@@ -108,9 +113,7 @@ class LockTable:
         The backup's holder may be ahead of it. The next request drops that one, and then waits for this one.
         """
         queues = self._queues([*map(self.digest_of, chain(*request.steps.values()))])
-        for entry in self._join(queues, request, request.at):
-            self.connection.execute(insert(LockRow), entry._asdict())
-        self._grant(request)
+        self._store(request, self._join(queues, request, request.at), waits_until=None)
 
     def release(self, release: LockRelease) -> list[Waiter]:
         """Delete the rows that a release names, and return the requests that are next."""
@@ -122,8 +125,8 @@ class LockTable:
         return self._delete(is_named & (LockRow.requested <= released), release.at)
 
     def drop(self, abandoned: QueueEntry, now: datetime) -> list[Waiter]:
-        """Delete a request that its saga has not released, unless it was granted since it was read."""
-        is_unchanged = (LockRow.request == abandoned.request) & (LockRow.granted == abandoned.granted)
+        """Delete a request that its saga has not released, unless it was granted or extended since it was read."""
+        is_unchanged = (LockRow.request == abandoned.request) & (LockRow.waits_until == abandoned.waits_until)
         if abandoned.granted and abandoned.hidden_for and self.connection.scalar(select(exists().where(is_unchanged))):
             # Only its release could have said that its effect is visible.
             self._hide(abandoned.lock, now + abandoned.hidden_for * _MICROSECOND, now)
@@ -152,9 +155,10 @@ class LockTable:
                     queue.append(added[-1])
         return added
 
-    def _grant(self, request: LockRequest) -> None:
-        """Record that a request's call may have been made, so that its locks outlast its workflow."""
-        self.connection.execute(update(LockRow).filter_by(request=request.id).values(granted=True))
+    def _store(self, request: LockRequest, added: Sequence[QueueEntry], *, waits_until: int | None) -> None:
+        if added:
+            self.connection.execute(insert(LockRow), [entry._asdict() for entry in added])
+        self.connection.execute(update(LockRow).filter_by(request=request.id).values(waits_until=waits_until))
 
     def _delete(self, which: ColumnElement[bool], now: datetime) -> list[Waiter]:
         """Delete some rows, and return the requests that have thereby become first in a queue."""
@@ -196,7 +200,7 @@ def _new_entry(request: LockRequest, step: str, lock: str, queue: Sequence[Queue
         account=request.user,
         requested=microseconds(request.at),
         first_since=first_since,
-        granted=False,
+        waits_until=0,
         hidden_for=request.hidden_for // _MICROSECOND,
     )
 

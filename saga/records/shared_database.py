@@ -1,106 +1,119 @@
 """Transactions on the rows that all processes of a namespace share, such as locks and daily limits.
 
 These rows are in the audit log's database. Callers conclude from a missing row that a lock is free, which is wrong in a
-database that was set back to a backup. So each write raises the database's revision, each machine keeps the last one
-that it has committed, and a database with an earlier one is refused (``saga/audit/watermarks.py``).
+database that was set back to a backup. So each machine counts its writes twice: in the database, and in its state
+folder. Say its folder says 12, and the database says 9. It then writes nothing until ``admin restore`` has repaired the
+rows, and has given the namespace a new epoch.
 """
 
 import asyncio
-import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
-from sqlalchemy import Connection, Engine, text, update
+from sqlalchemy import Connection, Engine, delete, text
 from temporalio.client import Client, Interceptor
 
-from countermand.saga.audit.database import DatabaseRow
-from countermand.saga.audit.watermarks import DatabaseRevision, WatermarkStore
-from countermand.saga.model.errors import NoDatabase
+from countermand.saga.audit.database import NamespaceRow
+from countermand.saga.audit.watermarks import WatermarkStore, WriteCount
+from countermand.saga.model.errors import AuditLogRewound, NoDatabase
 from countermand.saga.storage.database import reading, writing
 
 T = TypeVar("T")
 
 # As text, because SQLAlchemy has a separate upsert for each dialect.
-_NEXT_REVISION = text(
-    "INSERT INTO countermand_database (singleton, id, revision) VALUES (true, :new_id, 1) "
-    "ON CONFLICT (singleton) DO UPDATE SET revision = countermand_database.revision + 1 RETURNING id, revision"
+_LOCK_NAMESPACE = text(
+    "INSERT INTO countermand_namespaces (name, epoch) VALUES (:name, :new_epoch) "
+    "ON CONFLICT (name) DO UPDATE SET epoch = countermand_namespaces.epoch RETURNING epoch"
+)
+_COUNT_WRITE = text(
+    "INSERT INTO countermand_writers (id, writes) VALUES (:writer, 1) "
+    "ON CONFLICT (id) DO UPDATE SET writes = countermand_writers.writes + 1 RETURNING writes"
 )
 
 
+@dataclass
 class SharedDatabase(Interceptor):
     """Runs functions in transactions, off the event loop. It is an interceptor only so that a client can carry it.
 
     Its methods raise ``AuditError`` while the database is unavailable, or behind its watermark.
 
-    Args:
+    Attributes:
         engine: Returns the database; called in a thread.
         watermarks: Detect a database that has lost writes.
+        namespace: Set by ``database_of``.
 
     Example::
 
         rows = await database_of(client).read(lambda connection: connection.execute(query).all())
     """
 
-    def __init__(self, engine: Callable[[], Engine], watermarks: WatermarkStore | None = None) -> None:
-        self._engine = engine
-        self._watermarks = watermarks
-        # During an outage, these threads block. In the loop's default executor, they would hold up other calls.
-        self._readers = ThreadPoolExecutor(4, thread_name_prefix="countermand-read")
-        self._writer = ThreadPoolExecutor(1, thread_name_prefix="countermand-write")
+    engine: Callable[[], Engine]
+    watermarks: WatermarkStore | None = None
+    namespace: str = ""
+    # During an outage, these threads block. In the loop's default executor, they would hold up other calls.
+    _readers: ThreadPoolExecutor = field(default_factory=partial(ThreadPoolExecutor, 4, "countermand-read"))
+    _writer: ThreadPoolExecutor = field(default_factory=partial(ThreadPoolExecutor, 1, "countermand-write"))
 
     async def read(self, query: Callable[[Connection], T]) -> T:
         """Run a function on one snapshot of the database."""
         return await asyncio.wrap_future(self._readers.submit(self._read, query))
 
     async def write(self, change: Callable[[Connection], T]) -> T:
-        """Run a function while no other ``write`` runs anywhere. It may commit after its caller was cancelled."""
+        """Run a function while no other ``write`` of the namespace runs. It may commit after a cancellation."""
         return await asyncio.wrap_future(self._writer.submit(self._write, change))
 
-    async def identify(self) -> str:
-        """Return the database's id, which its backups have too."""
-        return (await self.write(_next_revision)).database_id
+    async def epoch(self) -> str:
+        """A random id of the namespace's rows in this database, which lasts until a restore is declared."""
+        return await self.write(self._lock_namespace)
 
-    async def declare_restored(self) -> str:
-        """Let all machines use the database again, although it has lost writes. Returns its id."""
+    async def end_epoch(self) -> None:
+        """Let all machines write again, although the database has lost some of their writes."""
 
-        def skip_lost_revisions() -> None:
-            with writing(self._engine()) as connection:
-                # A write takes longer than a microsecond, so no machine has seen this revision.
-                connection.execute(update(DatabaseRow).values(revision=time.time_ns() // 1000))
+        def end() -> None:
+            with writing(self.engine()) as connection:
+                connection.execute(delete(NamespaceRow).filter_by(name=self.namespace))
 
-        await asyncio.to_thread(skip_lost_revisions)
-        return await self.identify()
+        await asyncio.to_thread(end)
 
     def _read(self, query: Callable[[Connection], T]) -> T:
-        with reading(self._engine()) as connection:
-            if self._watermarks:
-                self._watermarks.check(connection)
+        with reading(self.engine()) as connection:
+            if self.watermarks:
+                self.watermarks.check(connection)
             return query(connection)
 
     def _write(self, change: Callable[[Connection], T]) -> T:
-        with writing(self._engine(), exclusive=False) as connection:
-            if self._watermarks:
-                self._watermarks.check(connection)
-            # This locks the revision's row, so these writers take turns without holding up the audit log's.
-            revision = _next_revision(connection)
-            if self._watermarks:
-                self._watermarks.check_revision(revision)
+        with writing(self.engine(), exclusive=False) as connection:
+            count = self._begin_write(connection)
             result = change(connection)
-        if self._watermarks:
-            self._watermarks.advance_revision(revision)
+        if self.watermarks:
+            self.watermarks.keep_write_count(self.namespace, count)
         return result
 
+    def _begin_write(self, connection: Connection) -> WriteCount:
+        """Count a write, and wait for its turn. Raises ``AuditLogRewound`` if this machine's last one is lost."""
+        last = WriteCount(writer="")
+        if self.watermarks:
+            self.watermarks.check(connection)
+            last = self.watermarks.last_write_count(self.namespace)
+        writes: int = connection.execute(_COUNT_WRITE, {"writer": last.writer}).scalar_one()
+        epoch = self._lock_namespace(connection)
+        if epoch == last.epoch and writes <= last.writes:
+            raise AuditLogRewound(last.time)
+        return WriteCount(writer=last.writer, writes=writes, epoch=epoch)
 
-def _next_revision(connection: Connection) -> DatabaseRevision:
-    return DatabaseRevision(*connection.execute(_NEXT_REVISION, {"new_id": uuid.uuid4().hex}).one())
+    def _lock_namespace(self, connection: Connection) -> str:
+        """Lock the namespace's row, and return its epoch. On PostgreSQL, appends to the log don't wait for this."""
+        return connection.execute(_LOCK_NAMESPACE, {"name": self.namespace, "new_epoch": uuid.uuid4().hex}).scalar_one()
 
 
 def database_of(client: Client) -> SharedDatabase:
-    """Return a client's database. Raises ``NoDatabase`` if its plugin has no audit log."""
+    """Return the database of a client's namespace. Raises ``NoDatabase`` if its plugin has no audit log."""
     # ``active_config`` includes what plugins have added.
     for carried in client.config(active_config=True)["interceptors"]:
         if isinstance(carried, SharedDatabase):
-            return carried
+            return replace(carried, namespace=client.namespace)
     raise NoDatabase

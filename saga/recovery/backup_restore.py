@@ -48,7 +48,7 @@ from countermand.saga.history.temporal_queries import (
 from countermand.saga.locks.activities import restore_locks
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
-from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, saga_id_of
+from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, REVOKE, saga_id_of
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, SagaOptions, StepContext
@@ -231,9 +231,10 @@ async def _hold(client: Client, saga_id: str) -> None:
     by_identity = {_identity(step): step for step in (*from_record, *recorded, *handed_over, placeholder)}
     steps = sorted(by_identity.values(), key=lambda step: step.no)
     await _restore_reservations(client, recorded)
-    for step in steps:
-        if step.in_effect:
-            await restore_locks(client, step)
+    # A committed saga has released its locks. Its revocation has them again only once its first undo has begun.
+    is_revoked = any(workflow.id.startswith(REVOKE) for workflow in workflows)
+    if not is_revoked or any(step.undo_no for step in steps):
+        await bounded_gather(partial(restore_locks, client), [step for step in steps if step.in_effect])
 
     start = ResidualsInput(
         saga_id=saga_id,

@@ -1,26 +1,30 @@
 """Ties a namespace to one database. With two, each could grant the same lock, and count half of a day's purchases.
 
-The first worker of a namespace writes its database's id into a Temporal Schedule that never runs. Unlike a workflow, a
-schedule needs no worker and does not expire. Unlike the namespace's own data, it needs no administrator's rights.
+The first worker of a namespace writes its database's epoch into a paused Temporal Schedule. Unlike a workflow, that
+needs no worker and does not expire. Unlike the namespace's own data, it needs no administrator's rights.
 """
 
 from contextlib import suppress
 
+from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import (
     Client,
     Schedule,
     ScheduleActionStartWorkflow,
     ScheduleAlreadyRunningError,
     ScheduleSpec,
+    ScheduleState,
 )
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.errors import CountermandError, NoDatabase
 from countermand.saga.records.shared_database import database_of
-from countermand.saga.recovery.janitor import JANITOR
 
 _SCHEDULE = "countermand-database"
+
+TEST_NAMESPACE = "countermand.test_namespace"
+"""A key in the data of a namespace whose tests each have their own database."""
 
 
 async def check_same_database(client: Client) -> None:
@@ -28,10 +32,10 @@ async def check_same_database(client: Client) -> None:
 
     A client without a database passes, since it refuses every call that needs one.
     """
-    if not await _is_set_up(client):
+    if await _is_for_tests(client):
         return
     with suppress(NoDatabase):
-        own = await database_of(client).identify()
+        own = await database_of(client).epoch()
         if await _register(client, own) != own:
             raise CountermandError(
                 f"the namespace {client.namespace!r} keeps its locks and limits in another database: give all its "
@@ -42,30 +46,32 @@ async def check_same_database(client: Client) -> None:
 
 async def adopt_database(client: Client) -> None:
     """Make the client's database that of its namespace, although it is new or has lost writes. No worker may run."""
-    own = await database_of(client).declare_restored()
-    if await _register(client, own) != own:
-        await client.get_schedule_handle(_SCHEDULE).delete()
-        await _register(client, own)
+    database = database_of(client)
+    # The database that was backed up may still run at its old address. It keeps the old epoch, and so is refused.
+    await database.end_epoch()
+    await if_found(client.get_schedule_handle(_SCHEDULE).delete())
+    await check_same_database(client)
 
 
-async def _is_set_up(client: Client) -> bool:
-    """Whether ``admin setup`` has run. The namespace of a test server is shared by tests with their own databases."""
+async def _is_for_tests(client: Client) -> bool:
+    request = DescribeNamespaceRequest(namespace=client.namespace)
+    described = await client.workflow_service.describe_namespace(request, retry=True)
+    return TEST_NAMESPACE in described.namespace_info.data
+
+
+async def _register(client: Client, epoch: str) -> str:
+    """Store an epoch unless the namespace has one, and return the namespace's."""
+    # A workflow id is not encrypted, so it can be read after any rotation of the payload key.
+    never_started = ScheduleActionStartWorkflow(_SCHEDULE, id=epoch, task_queue=_SCHEDULE)
+    # Temporal deletes a schedule that has nothing left to do after a week, unless it is paused.
+    paused = ScheduleState(paused=True, note="Names the database of this namespace. Don't unpause or delete it.")
     try:
-        return await if_found(client.get_schedule_handle(JANITOR).describe()) is not None
+        await client.create_schedule(_SCHEDULE, Schedule(action=never_started, spec=ScheduleSpec(), state=paused))
+    except ScheduleAlreadyRunningError:
+        described = await client.get_schedule_handle(_SCHEDULE).describe()
+        return described.raw_description.schedule.action.start_workflow.workflow_id
     except RPCError as error:
         # Temporal's time-skipping server has no schedules.
         if error.status is not RPCStatusCode.UNIMPLEMENTED:
             raise
-        return False
-
-
-async def _register(client: Client, database_id: str) -> str:
-    """Store a database's id unless the namespace has one, and return the namespace's."""
-    # A workflow id is not encrypted, so it can be read after any rotation of the payload key.
-    never_started = ScheduleActionStartWorkflow(_SCHEDULE, id=database_id, task_queue=_SCHEDULE)
-    try:
-        await client.create_schedule(_SCHEDULE, Schedule(action=never_started, spec=ScheduleSpec()))
-    except ScheduleAlreadyRunningError:
-        described = await client.get_schedule_handle(_SCHEDULE).describe()
-        return described.raw_description.schedule.action.start_workflow.workflow_id
-    return database_id
+    return epoch

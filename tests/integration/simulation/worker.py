@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 from uuid import NAMESPACE_OID, uuid5
 
@@ -51,10 +52,11 @@ class UnreliableCluster(Namespace):
         self, tools: Toolset, faults: Faults, *, workers: int = 1, interceptors: Sequence[Interceptor] = ()
     ) -> None:
         super().__init__("default")
+        engine = database_in_memory()
         self.client = Client(
             _Connection(self),
             data_converter=CONVERTER,
-            interceptors=[ToolsetInterceptor(tools), _UnreliableDatabase(faults), *interceptors],
+            interceptors=[ToolsetInterceptor(tools), _UnreliableDatabase(lambda: engine, faults=faults), *interceptors],
         )
         self._tools = tools
         self._faults = faults
@@ -131,20 +133,18 @@ class UnreliableCluster(Namespace):
         return replayed(run, self._tools, task.earlier)
 
 
+@dataclass(kw_only=True)
 class _UnreliableDatabase(SharedDatabase):
     """Runs transactions on the event loop, whose virtual time would not wait for a thread."""
 
-    def __init__(self, faults: Faults) -> None:
-        engine = database_in_memory()
-        super().__init__(lambda: engine)
-        self._faults = faults
+    faults: Faults
 
     @override
     async def write(self, change: Callable[[Connection], T]) -> T:
-        await asyncio.sleep(self._faults.delay())
-        if not self._faults.worker_lost():
+        await asyncio.sleep(self.faults.delay())
+        if not self.faults.worker_lost():
             return self._write(change)
-        if not self._faults.killed():
+        if not self.faults.killed():
             # Only the response to the commit is lost.
             self._write(change)
         raise AuditError("the connection to the database is lost")

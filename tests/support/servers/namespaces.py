@@ -10,17 +10,19 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.saga.model.toolset import tools_of
+from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
 from countermand.testing.servers import until
 from tests.support.plans import PlansPlugin
 
 
-async def new_namespace(client: Client, *, retention: timedelta) -> Client:
+async def new_namespace(client: Client, *, retention: timedelta, has_one_database: bool = False) -> Client:
     """A client of a new namespace, still without custom search attributes."""
     name = f"test-{uuid.uuid4().hex[:12]}"
+    data = {} if has_one_database else {TEST_NAMESPACE: "true"}
     kept = Duration()
     kept.FromTimedelta(retention)
     await client.workflow_service.register_namespace(
-        RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=kept)
+        RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=kept, data=data)
     )
     theirs = await Client.connect(
         client.service_client.config.target_host, namespace=name, plugins=[PlansPlugin(tools_of(client))]

@@ -28,6 +28,7 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
 from tests.support.temporal.activities import ScheduledActivity
 from tests.support.temporal.history import WorkflowTask
 from tests.support.temporal.workers import PolledActivity, TaskFailed, TaskQueues
@@ -106,7 +107,7 @@ class WorkflowService:
     async def describe_namespace(self, request: api.DescribeNamespaceRequest) -> Fields:
         """The namespace's name and retention."""
         retention = {"workflow_execution_retention_ttl": RETENTION_AT_LEAST}
-        return {"namespace_info": {"name": request.namespace}, "config": retention}
+        return {"namespace_info": {"name": request.namespace, "data": {TEST_NAMESPACE: "true"}}, "config": retention}
 
     async def describe_schedule(self, request: api.DescribeScheduleRequest) -> Fields:
         """There are no schedules, so no worker sweeps."""

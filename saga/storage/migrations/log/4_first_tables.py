@@ -53,7 +53,7 @@ def upgrade() -> None:
         sa.Column("account", sa.String(length=128), nullable=False),
         sa.Column("requested", sa.BigInteger(), nullable=False),
         sa.Column("first_since", sa.BigInteger(), nullable=False),
-        sa.Column("granted", sa.Boolean(), nullable=False),
+        sa.Column("waits_until", sa.BigInteger(), nullable=True),
         sa.Column("hidden_for", sa.BigInteger(), nullable=False),
         sa.PrimaryKeyConstraint("request", "step", "lock"),
     )
@@ -84,11 +84,16 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("day", "key"),
     )
     op.create_table(
-        "countermand_database",
-        sa.Column("singleton", sa.Boolean(), nullable=False),
+        "countermand_namespaces",
+        sa.Column("name", sa.Text(), nullable=False),
+        sa.Column("epoch", sa.String(length=32), nullable=False),
+        sa.PrimaryKeyConstraint("name"),
+    )
+    op.create_table(
+        "countermand_writers",
         sa.Column("id", sa.String(length=32), nullable=False),
-        sa.Column("revision", sa.BigInteger(), nullable=False),
-        sa.PrimaryKeyConstraint("singleton"),
+        sa.Column("writes", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
     )
     op.create_table(
         "payload_key_rotations",

@@ -1,6 +1,7 @@
 """Locks and daily limits hold while their database is shared, unavailable, restored or mistaken."""
 
 import asyncio
+import shutil
 import sqlite3
 from collections.abc import AsyncGenerator
 from contextlib import closing
@@ -15,8 +16,6 @@ from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, Limit, Limits, Money, Policy, Toolset, compensable
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
 from countermand.testing import until
@@ -98,11 +97,9 @@ def copy_database(source: Path, target: Path) -> None:
 
 @pytest.fixture
 async def client(temporal_local: Client) -> Client:
-    """A new namespace, as after ``admin setup``."""
     effects.clear()
-    client = await new_namespace(temporal_local, retention=timedelta(days=7))
+    client = await new_namespace(temporal_local, retention=timedelta(days=7), has_one_database=True)
     await register_search_attributes(client)
-    await schedule_janitor(client, SagaOptions(), task_queue="janitor")
     return client
 
 
@@ -164,12 +161,16 @@ async def test_only_calls_that_need_a_row_wait_for_the_database(settings: Settin
 async def test_a_backup_that_lacks_only_a_lock_is_noticed(settings: Settings, tmp_path: Path) -> None:
     async with application(settings, recovery_seconds=0.2) as shop:
         await shop.client()
+        shutil.copytree(settings.state_folder, tmp_path / "other", ignore=shutil.ignore_patterns("*.db*", "*.writes"))
         copy_database(settings.state_folder / "audit.db", tmp_path / "backup.db")
         await paused(shop, "seat:a")
         copy_database(tmp_path / "backup.db", settings.state_folder / "audit.db")
+        database = str(settings.state_folder / "audit.db")
+        async with application(settings, "job", state_folder=tmp_path / "other", audit_database=database) as unaware:
+            await paused(unaware, "seat:b")
 
         assert "the database of the locks is not available" in await run(shop, "seat:a")
-    assert effects == ["a"]
+    assert effects == ["a", "b"]
 
 
 async def test_a_declared_restore_brings_locks_and_purchases_back(settings: Settings, tmp_path: Path) -> None:
@@ -206,6 +207,22 @@ async def test_another_database_is_refused_until_it_is_declared(
     async with application(other, recovery_seconds=0.2) as moved:
         assert "seat:a is still in use" in await run(moved, "seat:a")
     assert effects == ["a"]
+
+
+async def test_the_original_of_a_database_that_was_restored_elsewhere_is_refused(
+    settings: Settings, client: Client, tmp_path: Path
+) -> None:
+    async with application(settings) as shop:
+        await shop.client()
+    shutil.copytree(settings.state_folder, tmp_path / "copy")
+
+    await declare_restore(settings.model_copy(update={"state_folder": tmp_path / "copy"}))
+
+    with pytest.raises(CountermandError, match="in another database"):
+        async with application(settings) as forgotten:
+            await run(forgotten, "seat:a")
+    # Otherwise Temporal would delete it after a week.
+    assert (await client.get_schedule_handle("countermand-database").describe()).schedule.state.paused
 
 
 async def test_a_worker_without_a_database_refuses_a_call_with_a_lock(client: Client) -> None:

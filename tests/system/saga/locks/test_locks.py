@@ -121,6 +121,18 @@ async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: Sa
     assert pages["a"] == "13"
 
 
+async def test_a_waiter_without_a_worker_keeps_its_position_only_until_its_timeout(env: SagaEnv) -> None:
+    holder, pause = await paused_after(env, append("1"))
+    elsewhere = replace(env, task_queue=f"{env.task_queue}-gone", recovery_timeout=timedelta(seconds=10))
+    async with build_worker(env.client, task_queue=elsewhere.task_queue):
+        await waiting(elsewhere, append("2"), holder)
+    pause.end()
+
+    await env.run_plan(append("3"))
+
+    assert pages["a"] == "13"
+
+
 async def test_the_page_does_not_name_another_users_saga(env: SagaEnv) -> None:
     holder, pause = await paused_after(env, append("x"))
     plan = Plan(steps=(append("y"),), principal=Principal(user="eve"), options=env.options)
