@@ -42,7 +42,7 @@ from countermand.agents.chat.session_state import (
     why_number_is_reused,
 )
 from countermand.agents.chat.store import TEXT, conversations_of
-from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
+from countermand.agents.chat.turn_io import TOOL_MISSING, TurnResult
 from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     BUSY,
@@ -380,10 +380,12 @@ class ChatClient:
 
     async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
         """Wait for a turn whose session has stored no answer. Its saga outlives a session that is terminated."""
-        if began := await if_found(read_start_input(self.client, ticket.saga_id, TurnInput)):
-            _check_same_message(ticket, began.turn_id)
-            with suppress(WorkflowFailureError):
-                return await self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id).result()
+        with suppress(WorkflowFailureError):
+            result = await if_found(self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id).result())
+            # A saga that spans messages returns the answer to the last of them.
+            if result and result.turn == ticket.turn:
+                _check_same_message(ticket, result.turn_id)
+                return result
         raise TurnTerminated(
             f"session {self.session!r} has ended or expired without an answer to turn {ticket.turn}: "
             "see 'countermand saga list' for any calls that it has made"
@@ -409,6 +411,10 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
     # The order matters: see ``DeferredSaga``.
     await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, reason]))
     await if_found(client.get_workflow_handle(await _saga_of_turn(client, session, turn)).cancel(reason=reason))
+    # The turn may have left an earlier one's saga open, which a new run of the session does not show.
+    stored = await conversations_of(client).read_turn(session, turn)
+    if stored and stored.saga_id:
+        await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
 
 
 def _check_same_message(ticket: AcceptedTurn, turn_id: str) -> None:

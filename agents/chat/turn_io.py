@@ -127,6 +127,7 @@ class TurnResult(FrozenModel):
     Attributes:
         session: The conversation's id, if there is one.
         turn: The turn's number in the conversation.
+        turn_id: The id of the message that it answers, as in that message's ticket.
         saga: The report of its saga. If the turn has needed none, the report is ``committed`` and has no steps.
         verdicts: The policy's decision about each call, in order.
         usage: Requests, tokens and cost, by model.
@@ -139,6 +140,7 @@ class TurnResult(FrozenModel):
 
     session: str | None
     turn: int
+    turn_id: str = Field(default="", exclude_if=not_)
     saga: SagaReport
     verdicts: tuple[PolicyVerdict, ...] = ()
     usage: dict[str, ModelUsage] = Field(default={})

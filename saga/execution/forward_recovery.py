@@ -124,6 +124,8 @@ class ForwardRecovery:
         self._max_attempts = step.tool.max_attempts or ledger.options.max_attempts
 
         self._attempts = 0
+        # Those that found their caller gone have sent nothing, and don't count against ``max_attempts``.
+        self._unsent_attempts = 0
         self._unrecognized_errors = 0
         self._may_be_in_progress = False
         self._has_undone_part = False
@@ -258,6 +260,8 @@ class ForwardRecovery:
             # The code's caller has left. The run that takes its place can make the call.
             # So can the retry of a node that has timed out. An unknown outcome would end the saga before that retry.
             awaits_retry = reason.message == CALLER_LEFT and self._step.forward.has_unanswered_attempt
+            if awaits_retry:
+                self._unsent_attempts += 1
             kind = FaultKind.REJECTED if has_next_caller or awaits_retry else FaultKind.PERMANENT
         else:
             # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
@@ -496,7 +500,7 @@ class ForwardRecovery:
 
     @property
     def _has_attempts_left(self) -> bool:
-        return self._max_attempts is None or self._attempts < self._max_attempts
+        return self._max_attempts is None or self._attempts - self._unsent_attempts < self._max_attempts
 
     @property
     def _has_guaranteed_attempt(self) -> bool:

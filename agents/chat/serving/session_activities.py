@@ -129,11 +129,7 @@ class SessionActivities:
                 result = await _hand_over(request, transcript.turn, failure)
             except WorkflowFailureError as error:
                 return await transcript.add_failure(_why_terminated(request.saga_id, error))
-            if result is None:
-                return None
-            if result.turn != request.turn:
-                result = await self._result_of_late_message(request, result)
-            return await transcript.add_answer(result, has_saga=True)
+            return None if result is None else await self._store_result(transcript, result)
 
     @activity.defn(name=ADD_SETTLEMENT)
     async def add_settlement(self, late: LateRollback) -> ContextRef | None:
@@ -155,6 +151,15 @@ class SessionActivities:
         """Start an idle session again, for a saga that has to signal it."""
         await reopen_session(activity.client(), session)
 
+    async def _store_result(self, transcript: TurnTranscript, result: TurnResult) -> TurnSummary:
+        """End a turn with its saga's last result, which may be the answer to another message."""
+        request = transcript.request
+        if result.turn != request.turn:
+            result = await self._result_of_late_message(request, result)
+        if result.turn_id != request.message.turn_id:
+            return await transcript.add_failure(why_number_is_reused(request.saga_id))
+        return await transcript.add_answer(result, has_saga=True)
+
     async def _result_of_late_message(self, request: TurnRequest, last: TurnResult) -> TurnResult:
         """Answer a message whose open saga has ended first. "Yes, book it" would confirm what no longer exists."""
         notice = NoticeRequest(
@@ -162,7 +167,7 @@ class SessionActivities:
         )
         text = await self.graphs.write_notice(request.graph.name, notice)
         kept = last.model_dump(include={"session", "saga", "session_state", "thread"})
-        return TurnResult(**kept, turn=request.turn, messages=[AIMessage(text)])
+        return TurnResult(**kept, turn=request.turn, turn_id=request.message.turn_id, messages=[AIMessage(text)])
 
     async def _record_model_calls(self, saga: DeferredSaga, turn: TurnInput) -> None:
         """Add a turn without a saga to the audit log and the metrics, as its saga would have."""
@@ -207,6 +212,7 @@ def _result_without_saga(saga: DeferredSaga, turn: TurnInput, output: GraphRunOu
     return TurnResult(
         session=turn.session,
         turn=turn.turn,
+        turn_id=turn.turn_id,
         saga=report,
         usage=usage_by_model(saga.model_calls),
         session_state=transaction_of(turn).earlier.merged(output.seen),

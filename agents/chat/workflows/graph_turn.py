@@ -529,6 +529,7 @@ class GraphTurn(ApplicationSaga):
         return TurnResult(
             session=turn.session,
             turn=turn.turn,
+            turn_id=turn.turn_id,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
             usage=self._models.usage,

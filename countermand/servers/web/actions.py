@@ -15,10 +15,8 @@ from countermand.agents.chat.client import (
 )
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest, parse_turn_id
-from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
@@ -165,10 +163,6 @@ async def stop(call: RequestContext, given: SagaRefInput) -> JsonValue:
         return {}
 
     await cancel_turn(client, *turn, reason)
-    # The turn may have ended, and left the saga of an earlier turn open.
-    stored = await conversations_of(client).read_turn(*turn)
-    if stored and stored.saga_id:
-        await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
     return {}
 
 

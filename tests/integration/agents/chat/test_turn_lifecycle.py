@@ -20,7 +20,7 @@ from countermand import Countermand
 from countermand.agents.chat.client import ChatClient, SessionClosed, TurnTerminated
 from countermand.agents.chat.session_state import IDLE_AFTER, SendMessageRequest, SessionInput
 from countermand.agents.chat.store import conversations_of
-from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE, start_session
+from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE, ChatSession, start_session
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import AccessDenied
 from countermand.testing import until
@@ -301,3 +301,55 @@ async def test_a_conversation_that_is_terminated_after_it_was_idle_stays_closed(
 
     with pytest.raises(SessionClosed):
         await talk.say("Again")
+
+
+@pytest.mark.nightly
+@pytest.mark.real_temporal
+async def test_a_later_turns_open_saga_is_cancelled_after_its_session_has_a_new_run(
+    sagas: Countermand, desk: Desk
+) -> None:
+    talk = await talk_to(sagas, sagas.wrap(clerk(desk), keep_open=timedelta(hours=1)))
+    await talk.say("book:flight")
+    ticket = await talk.begin("book:hotel")
+    saga = (await talk.chat.result(ticket)).saga
+    session = talk.chat.client.get_workflow_handle(talk.chat.session)
+    first_run = (await session.describe()).run_id
+    await session.signal(ChatSession.renew_history, "test")
+
+    async def has_new_run() -> bool:
+        return (await session.describe()).run_id != first_run
+
+    await until(has_new_run)
+    await talk.chat.cancel(ticket, "no")
+
+    await talk.chat.client.get_workflow_handle(saga.id).result()
+    assert (desk.made, desk.booked) == (["flight", "hotel"], [])
+
+
+@pytest.mark.nightly
+@pytest.mark.real_temporal
+async def test_an_open_saga_gives_no_message_the_answer_of_one_that_a_reset_has_lost(
+    sagas: Countermand, desk: Desk
+) -> None:
+    started, may_book = threading.Event(), threading.Event()
+
+    def book(state: MessagesState) -> None:
+        what = state["messages"][-1].text
+        if what == "yacht":
+            started.set()
+            may_book.wait(60)
+        desk.book(what)
+
+    talk = await talk_to(sagas, sagas.wrap(chain(book), keep_open=timedelta(hours=1)))
+    await talk.say("flight")
+    points, run_id = await reset_points(talk.chat.client, talk.chat.session)
+    await talk.begin("yacht")
+    await asyncio.to_thread(started.wait, 60)
+    await reset(talk.chat.client, talk.chat.session, run_id, points[-1], reapply=False)
+
+    ticket = await talk.begin("boat")
+    may_book.set()
+
+    with pytest.raises(TurnTerminated, match="only the first was run"):
+        await talk.chat.result(ticket)
+    assert desk.made == ["flight", "yacht"]

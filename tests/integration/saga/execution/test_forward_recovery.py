@@ -111,12 +111,12 @@ async def test_a_resend_that_is_due_between_a_nodes_timeout_and_its_retry_is_lef
     executions: list[MessagesState] = []
     keys: set[str] = set()
 
-    @compensable(undo=lambda _: None, undo_by="fenced_key")
+    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=2)
     async def order_late(what: str, idempotency_key: str) -> str:
         """Lose each answer until the node is retried."""
         keys.add(idempotency_key)
         if len(executions) == 1:
-            raise TimeoutError
+            raise ToolUnavailable("no response", retry_after=timedelta(seconds=1.2))
         return what
 
     async def node(state: MessagesState) -> None:
