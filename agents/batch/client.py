@@ -1,58 +1,55 @@
 """Starts, resumes, pauses, cancels and watches a batch.
 
-People run the same file again after a crash, or after correcting some lines, and no line may take effect twice. So each
-command reads the batch's snapshot, computes the new state, and starts the batch workflow with it. None of this needs a
-worker. A command that brings its own worker can therefore start it last, and runs nothing if its input is refused.
+People run the same file again after a crash, or after correcting some lines, and no line may take effect twice. Each
+command changes the batch's rows, and then wakes or starts its workflow. None of this needs a worker. A command that
+brings its own worker can therefore start it last, and runs nothing if its input is refused.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
+from sqlalchemy import ColumnElement
 from temporalio.client import (
     Client,
     WorkflowExecution,
     WorkflowExecutionStatus,
     WorkflowFailureError,
+    WorkflowHandle,
     WorkflowQueryFailedError,
     WorkflowQueryRejectedError,
 )
 from temporalio.common import Priority, QueryRejectCondition
-from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.batch.amendments import BatchAmendment, amend
-from countermand.agents.batch.batch_file import MAX_LINES, InvalidBatchLine
-from countermand.agents.batch.lines import BatchLine, split_into_pages, store_pages
+from countermand.agents.batch.amendments import BatchConflict, amend, duplicate_check, is_same_file
+from countermand.agents.batch.dispatch import cancel_sagas
+from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import read_result
-from countermand.agents.batch.snapshot import (
+from countermand.agents.batch.snapshot import read_snapshot
+from countermand.agents.batch.state import CANCELLED, BatchItem, BatchSettings, BatchState, BatchStatus, EndedAttempt
+from countermand.agents.batch.store import (
+    ALL,
+    HAS_STARTED,
+    IS_RUNNING,
     BatchNotFound,
-    BatchSnapshot,
-    handle_of,
-    read_changes,
-    read_snapshot,
-    read_start_state,
-    with_changes,
+    StoredBatch,
+    load_batch,
+    no_check,
+    retried_on_conflict,
 )
-from countermand.agents.batch.state import (
-    CANCELLED,
-    MAX_ATTEMPTS,
-    BatchSettings,
-    BatchState,
-    BatchStatus,
-    EndedAttempt,
-    status_of,
-)
-from countermand.agents.batch.workflow import BatchWorkflow, ProgressCursor
+from countermand.agents.batch.workflow import WAKE, BatchWorkflow
+from countermand.agents.chat.turn_io import BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.audit.database import JobItemRow
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.restore_markers import was_stopped
 from countermand.saga.history.runs import describe_workflow
-from countermand.saga.history.temporal_queries import bounded_gather, if_found, owned_by, quoted
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, owned_by
 from countermand.saga.idempotency.requests import check_key
-from countermand.saga.model.errors import CountermandError, IdempotencyError
+from countermand.saga.model.errors import AuditError, IdempotencyError
 from countermand.saga.model.ids import BATCH, BATCH_QUEUE, RESERVED
 from countermand.saga.model.types import Principal
 from countermand.saga.recovery.stuck import StuckCause, why_stuck
@@ -68,23 +65,12 @@ _SNAPSHOT_EVERY = 5.0
 _WORKER_WITHIN = timedelta(seconds=6)
 """Longer than a task waits for the worker that last had its workflow."""
 
-_RESTARTING = "it is being resumed"
-_RESTARTS_WITHIN = timedelta(minutes=1)
-"""How long a batch that was terminated to apply new settings counts as restarting, not as paused."""
-
-_REMOVED = "its line was removed from the batch's file"
+_NOT_ABORTED = {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED}
 
 
-class BatchConflict(CountermandError):
-    """The batch's id is reserved, or the batch can't be run with these lines now."""
-
-
-class LinesAlreadyExecuted(BatchConflict):
-    """A corrected file changes lines that may already have effects; ``refused`` lists them."""
-
-    def __init__(self, refused: tuple[InvalidBatchLine, ...]) -> None:
-        super().__init__("; ".join(f"line {line.number}: {line.reason}" for line in refused))
-        self.refused = refused
+def handle_of(client: Client, batch_id: str) -> WorkflowHandle[BatchWorkflow, None]:
+    """A handle to the latest run of the batch's workflow."""
+    return client.get_workflow_handle_for(BatchWorkflow.run, f"{BATCH}{batch_id}")
 
 
 def queue_of_batches(task_queue: str) -> str:
@@ -114,16 +100,16 @@ async def batch_of_request(
     """
     request = digest([application, principal.tenant, principal.user, check_key(key)])
     batch_id = f"batch-{request[-32:]}"
-    began = await read_start_state(client, batch_id)
-    # A reference has the digests of the batch's pages, so it differs if any line does.
-    if began is not None and began.batch != split_into_pages(batch_id, lines).ref:
-        raise IdempotencyError(key)
+    with suppress(BatchNotFound):
+        if not is_same_file((await load_batch(client, batch_id, ALL)).items, lines):
+            raise IdempotencyError(key)
     return batch_id
 
 
 # Starting and resuming.
 
 
+@retried_on_conflict
 async def start(
     client: Client,
     batch_id: str,
@@ -132,6 +118,7 @@ async def start(
     *,
     task_queue: str,
     retry: Collection[TurnOutcome] = (),
+    refuse_duplicates: bool = False,
 ) -> bool:
     """Run a file as a batch; no line takes effect twice. Returns whether any line was left to run.
 
@@ -145,42 +132,44 @@ async def start(
         settings: How they are run.
         task_queue: The task queue of the batch and its sagas; see ``queue_of_batches``.
         retry: Lines with these outcomes run again even if they are unchanged.
+        refuse_duplicates: Compare the new lines with the tenant's other batches.
 
     Raises:
         BatchConflict: The batch is running with other lines, or would have too many.
         LinesAlreadyExecuted: Corrected lines already had their effects.
+        DuplicateLines: Another batch has one of the new lines.
     """
     if await ownership_of_session(client, batch_id):
         # The sagas of both are found by this name.
         raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")
-    while True:
-        run = await _newest_run(client, batch_id)
-        try:
-            known = await read_snapshot(client, batch_id)
-        except BatchNotFound:
-            known = None
-            await _check_no_line_runs(client, batch_id)
+    try:
+        known = await read_snapshot(client, batch_id, ALL)
+        batch, items = known.stored, known.items
+    except BatchNotFound:
+        batch, items = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue)), ()
+    run = await _run_unless_restored(batch)
 
-        amendment = amend(known.lines if known else (), lines)
-        _check_amendment(batch_id, known, amendment)
-        ref, pages = split_into_pages(batch_id, amendment.lines)
-        state = known.state.model_copy(update={"batch": ref}) if known else BatchState(batch=ref, settings=settings)
-        if amendment.adds_lines:
-            # These lines may have run so long ago that only their records are left.
-            changes = await read_changes(client, state, amendment.lines)
-            state = with_changes(state, changes)
-            amendment = amendment.compared_with(changes)
-        if refused := amendment.refused(state):
-            raise LinesAlreadyExecuted(refused)
+    # A batch without a running workflow still counts as active if another client is just about to start that.
+    is_aborted = run is not None and run.status not in _NOT_ABORTED
+    if is_aborted or not batch.state.after(batch.changes(items)).is_active:
+        items = await amend(batch, items, lines)
+    elif not is_same_file(items, lines):
+        raise BatchConflict(
+            f"batch {batch_id!r} is running with other lines: pause it first ('countermand batch pause {batch_id}')"
+        )
 
-        state = amendment.apply(state).retrying(retry)
-        _check_attempts(state)
-        await store_pages(client, pages, task_queue=task_queue)
-        if await _replace_workflow(client, known, state, settings, run=run, task_queue=task_queue):
-            await _cancel_sagas(client, [state.running[index] for index in state.omitted if index in state.running])
-            return bool(state.queue or state.running)
+    check = await duplicate_check(batch, items, settings.principal.tenant) if refuse_duplicates else no_check
+    changes = batch.changes(item.retried_after(retry) for item in items)
+    state = await batch.save(changes, lambda state: state.resumed(settings, task_queue), check)
+    await cancel_sagas(client, items)
+    if (task_queue, settings.principal) != (batch.state.task_queue, batch.state.settings.principal):
+        # A running workflow can change neither, and its old queue may have no worker.
+        await if_found(handle_of(client, batch_id).terminate(reason="it has another task queue or owner"))
+    await _wake(client, state)
+    return state.has_work
 
 
+@retried_on_conflict
 async def resume(
     client: Client, batch_id: str, *, retry: Collection[TurnOutcome] = (), changes: Mapping[str, object] | None = None
 ) -> bool:
@@ -194,126 +183,69 @@ async def resume(
 
     Raises:
         BatchNotFound: There is none.
-        BatchConflict: There would be too many attempts at its lines.
+        BatchConflict: A restore has stopped it.
     """
-    while True:
-        run = await _newest_run(client, batch_id)
-        known = await read_snapshot(client, batch_id)
-        settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
-        state = known.state.retrying(retry)
-        _check_attempts(state)
-        if await _replace_workflow(client, known, state, settings, run=run, task_queue=known.run.task_queue):
-            return bool(state.queue or state.running)
+    known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry))
+    await _run_unless_restored(known.stored)
+    settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
+    retried = known.stored.changes(item.retried_after(retry) for item in known.items)
+    state = await known.stored.save(retried, lambda state: state.resumed(settings, state.task_queue))
+    await _wake(client, state)
+    return state.has_work
 
 
-async def _newest_run(client: Client, batch_id: str) -> WorkflowExecution | None:
-    """A batch workflow's newest run, if any. Raises ``BatchConflict`` if a restore has stopped that run."""
-    run = await describe_workflow(client, f"{BATCH}{batch_id}")
-    if await was_stopped(client, run):
+async def _run_unless_restored(batch: StoredBatch) -> WorkflowExecution | None:
+    """A batch workflow's newest run, if any. Raises ``BatchConflict`` if a restore has stopped the batch."""
+    run = await describe_workflow(batch.client, f"{BATCH}{batch.state.id}")
+    # Either the database or Temporal may be from before the batch began.
+    if batch.state.is_restored or await was_stopped(batch.client, run):
         raise BatchConflict(
-            f"batch {batch_id!r} was running in a backup that was restored, so any of its lines may have run: find "
-            "them with 'countermand saga reconcile', and run the others as another --batch"
+            f"batch {batch.state.id!r} was unfinished when a backup was restored, so any of its lines may have run: "
+            "find them with 'countermand saga reconcile', and run the others as another --batch"
         )
     return run
 
 
-async def _check_no_line_runs(client: Client, batch_id: str) -> None:
-    """Raise ``BatchConflict`` if a batch whose history has expired has a running line, which has no record yet."""
-    query = f"WorkflowId STARTS_WITH {quoted(f'{batch_id}/')} AND ExecutionStatus = 'Running'"
-    async for saga in client.list_workflows(query, limit=1):
-        raise BatchConflict(f"saga {saga.id} is still running: run the file again when it has ended")
-
-
-def _check_amendment(batch_id: str, known: BatchSnapshot | None, amendment: BatchAmendment) -> None:
-    if known is not None and known.is_active and amendment.changes(known.state):
-        raise BatchConflict(
-            f"batch {batch_id!r} is running with other lines: pause it first ('countermand batch pause {batch_id}')"
-        )
-    if len(amendment.lines) > MAX_LINES:
-        raise BatchConflict(
-            f"batch {batch_id!r} would have {len(amendment.lines):,} lines, but the limit is {MAX_LINES:,}: "
-            "choose another --batch"
-        )
-
-
-def _check_attempts(state: BatchState) -> None:
-    """Refuse a run after which the batch workflow's state could be too large for a payload."""
-    attempts = len(state.ended) + len(state.running) + len(state.queue)
-    if attempts > MAX_ATTEMPTS:
-        raise BatchConflict(
-            f"batch {state.batch.id!r} would have {attempts:,} attempts at its lines, but the limit is "
-            f"{MAX_ATTEMPTS:,}: run the lines that are left as another batch"
-        )
-
-
-async def _replace_workflow(
-    client: Client,
-    known: BatchSnapshot | None,
-    state: BatchState,
-    settings: BatchSettings,
-    *,
-    run: WorkflowExecution | None,
-    task_queue: str,
-) -> bool:
-    """Start a batch workflow after ``run``. Returns False if ``state`` may be stale, and has to be read again."""
-    if known is not None and _changes_nothing(known, state, settings):
-        return True
-    if run is not None and run.status is WorkflowExecutionStatus.RUNNING:
-        # Until it has closed, it may start lines that ``state`` lacks.
-        await if_found(client.get_workflow_handle(run.id, run_id=run.run_id).terminate(reason=_RESTARTING))
-        return False
-    newest = await describe_workflow(client, f"{BATCH}{state.batch.id}")
-    if newest is not None and (run is None or newest.run_id != run.run_id):
-        # Another client has started the batch meanwhile.
-        return False
-
-    try:
-        await client.start_workflow(
-            BatchWorkflow.run,
-            state.restarted(settings),
-            id=f"{BATCH}{state.batch.id}",
-            task_queue=task_queue,
-            search_attributes=owned_by(settings.options, settings.principal),
-            # Batches share busy workers equally, however long they are.
-            priority=Priority(fairness_key=state.batch.id),
-        )
-    except WorkflowAlreadyStartedError:
-        return False
-    return True
-
-
-def _changes_nothing(known: BatchSnapshot, state: BatchState, settings: BatchSettings) -> bool:
-    """Whether the batch's workflow already does what a new one would, or has finished."""
-    before = known.state
-    has_same_work = (state.batch, state.queue, state.omitted) == (before.batch, before.queue, before.omitted)
-    if known.is_active:
-        return has_same_work and settings == before.settings and settings.limit is None
-    return has_same_work and not state.queue and not state.running
+async def _wake(client: Client, state: BatchState) -> None:
+    """Tell a batch's workflow that the rows have changed, and start it if necessary."""
+    if state.is_idle:
+        return
+    await client.start_workflow(
+        BatchWorkflow.run,
+        state.id,
+        id=f"{BATCH}{state.id}",
+        task_queue=state.task_queue,
+        start_signal=WAKE,
+        start_signal_args=[state.id],
+        search_attributes=owned_by(state.settings.options, state.settings.principal),
+        # Batches share busy workers equally, however long they are.
+        priority=Priority(fairness_key=state.id),
+    )
 
 
 # Stopping.
 
 
+@retried_on_conflict
 async def pause(client: Client, batch_id: str, reason: str = "by an operator") -> None:
-    """Start no more lines; running lines continue. A batch that is not running stays as it is."""
-    await if_found(handle_of(client, batch_id).terminate(reason=reason))
+    """Start no more lines; running lines continue. An unknown batch is ignored."""
+    with suppress(BatchNotFound):
+        batch = await load_batch(client, batch_id)
+        await batch.save(command=lambda state: state.interrupted(reason))
 
 
+@retried_on_conflict
 async def cancel(client: Client, batch_id: str, reason: str) -> set[str]:
     """Start no more lines, and ask the running ones to roll back. Returns their sagas; raises ``BatchNotFound``."""
     if not reason.startswith(CANCELLED):
         reason = f"{CANCELLED}: {reason}"
+    # Only after the pause is it certain which lines are running.
     await pause(client, batch_id, reason)
-    cancelled: set[str] = set()
-    # Temporal may start a line that the batch workflow asked for just before it was terminated.
-    while running := set((await read_snapshot(client, batch_id)).state.running.values()) - cancelled:
-        await _cancel_sagas(client, running, reason)
-        cancelled |= running
-    return cancelled
-
-
-async def _cancel_sagas(client: Client, sagas: Collection[str], reason: str = _REMOVED) -> None:
-    await bounded_gather(lambda saga: if_found(client.get_workflow_handle(saga).cancel(reason=reason)), sagas)
+    batch = await load_batch(client, batch_id, IS_RUNNING)
+    cancelled = [item.cancelled(reason) for item in batch.items]
+    await _wake(client, await batch.save(batch.changes(cancelled)))
+    await cancel_sagas(client, cancelled)
+    return {item.saga for item in cancelled}
 
 
 # Reading.
@@ -321,7 +253,7 @@ async def _cancel_sagas(client: Client, sagas: Collection[str], reason: str = _R
 
 async def status(client: Client, batch_id: str) -> BatchStatus:
     """The status of a batch. Raises as ``read_snapshot``."""
-    return status_of((await read_snapshot(client, batch_id)).state)
+    return (await read_snapshot(client, batch_id)).status
 
 
 async def lacks_worker(client: Client, workflow_ids: Collection[str]) -> bool:
@@ -334,8 +266,7 @@ async def has_worker(client: Client, batch_id: str) -> bool:
     """Whether a worker responds for the batch's workflow. Also True if that workflow is closed and needs none."""
     try:
         await handle_of(client, batch_id).query(
-            BatchWorkflow.progress,
-            ProgressCursor(),
+            BatchWorkflow.waits,
             reject_condition=QueryRejectCondition.NOT_OPEN,
             rpc_timeout=QUERY_TIMEOUT,
         )
@@ -355,32 +286,29 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
     Raises:
         BatchNotFound: There is none.
     """
-    yielded: set[EndedAttempt] = set()
+    yielded: dict[str, TurnOutcome] = {}
+    version = 0
 
-    def only_new(attempts: Collection[EndedAttempt]) -> list[EndedAttempt]:
-        new = [attempt for attempt in attempts if attempt not in yielded]
-        yielded.update(new)
+    def only_new(items: Sequence[BatchItem]) -> list[EndedAttempt]:
+        new = [each for item in items for each in item.ended_attempts if yielded.get(each.saga) is not each.state]
+        yielded.update({each.saga: each.state for each in new})
         return new
 
     while True:
-        async for now, ended in _watch_workflow(client, batch_id):
-            yield now, only_new(ended)
+        async for batch, waits in _watch_workflow(client, batch_id, version):
+            version = batch.version
+            yield batch.state.status(waits), only_new(batch.items)
 
-        snapshot = await read_snapshot(client, batch_id)
-        now = status_of(snapshot.state)
-        yield now, only_new([*snapshot.state.ended])
-        if snapshot.is_active or _is_restarting(snapshot):
-            await asyncio.sleep(_PROGRESS_EVERY)
-            continue
-        working = [saga for saga in snapshot.state.running.values() if saga not in now.waits]
-        if not working:
+        snapshot = await read_snapshot(client, batch_id, _written_since(version))
+        version = snapshot.stored.version
+        yield snapshot.status, only_new(snapshot.items)
+        if not snapshot.state.is_active and not snapshot.working:
             return
-        await wait_for_lines(client, working, seconds=_SNAPSHOT_EVERY)
+        await wait_for_lines(client, snapshot.working, seconds=_SNAPSHOT_EVERY)
 
 
-def _is_restarting(batch: BatchSnapshot) -> bool:
-    closed = batch.run.close_time
-    return batch.state.paused == _RESTARTING and closed is not None and datetime.now(UTC) - closed < _RESTARTS_WITHIN
+def _written_since(version: int) -> ColumnElement[bool]:
+    return HAS_STARTED & (JobItemRow.version > version)
 
 
 async def wait_for_lines(client: Client, sagas: Collection[str], *, seconds: float) -> bool:
@@ -392,19 +320,22 @@ async def wait_for_lines(client: Client, sagas: Collection[str], *, seconds: flo
     return True
 
 
-async def _watch_workflow(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStatus, Sequence[EndedAttempt]]]:
-    """Query a batch workflow for as long as it runs. That costs much less than a snapshot."""
+async def _watch_workflow(
+    client: Client, batch_id: str, version: int
+) -> AsyncGenerator[tuple[StoredBatch, dict[str, BatchLineWait]]]:
+    """Read the new rows while a workflow keeps them current. Unlike a snapshot, that needs no request for each saga."""
     handle = handle_of(client, batch_id)
-    cursor = ProgressCursor()
     while True:
-        # No worker may be available, or Temporal may be restarting.
-        with suppress(RPCError, WorkflowQueryFailedError):
+        # No worker may be available, or Temporal or the database may be restarting.
+        with suppress(RPCError, WorkflowQueryFailedError, AuditError):
             run = await if_found(handle.describe())
             if run is None or run.status is not WorkflowExecutionStatus.RUNNING:
                 return
-            progress = await handle.query(BatchWorkflow.progress, cursor, rpc_timeout=QUERY_TIMEOUT)
-            cursor = progress.cursor
-            yield progress.status, progress.ended
+            batch = await load_batch(client, batch_id, _written_since(version))
+            if batch.state.is_interrupted:
+                return
+            yield batch, await handle.query(BatchWorkflow.waits, rpc_timeout=QUERY_TIMEOUT)
+            version = batch.version
 
         # Waiting for the result ends the pause early if the batch workflow ends.
         try:

@@ -16,6 +16,7 @@ from temporalio.client import Client, WorkflowFailureError
 
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
+from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
@@ -45,6 +46,11 @@ class MoneyMoved(FrozenModel):
         taken = Counter(self.taken) + Counter(other.taken)
         return type(self)(taken=taken, returned=Counter(self.returned) + Counter(other.returned))
 
+    def at_least(self, other: "MoneyMoved") -> Self:
+        """The larger of both amounts in each currency."""
+        taken = Counter(self.taken) | Counter(other.taken)
+        return type(self)(taken=taken, returned=Counter(self.returned) | Counter(other.returned))
+
     def since(self, earlier: "MoneyMoved") -> Self:
         """What has been added to an earlier sum."""
         taken = Counter(self.taken) - Counter(earlier.taken)
@@ -52,7 +58,7 @@ class MoneyMoved(FrozenModel):
 
 
 class LineOutcome(NamedTuple):
-    """How an attempt ended. ``reason`` is its failure, normalized by ``reason_of``; empty if it didn't fail."""
+    """How an attempt ended. ``reason`` is the digest of its failure's ``reason_of``; empty if it didn't fail."""
 
     state: TurnOutcome
     reason: str = ""
@@ -64,7 +70,9 @@ def line_outcome_of(result: TurnResult | None, tools: Toolset) -> LineOutcome:
     if result is None:
         return LineOutcome(TurnOutcome.NEEDS_ATTENTION)
     cause = result.saga.cause
-    return LineOutcome(result.ending, reason_of(cause) if cause else "", money_moved(result, tools))
+    # The message may quote a user, and the outcome stays when that user is erased.
+    reason = digest(reason_of(cause)) if cause else ""
+    return LineOutcome(result.ending, reason, money_moved(result, tools))
 
 
 def reason_of(cause: RollbackCause) -> str:

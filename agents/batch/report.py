@@ -1,38 +1,34 @@
 """The report of a batch, line by line and in total.
 
-A batch's state stores only each attempt's outcome. Answers and causes come from the sagas' results, or from their
+A line's row has only its attempts' outcomes and money. Answers and causes come from the sagas' results, or from their
 records if those are newer or the histories have expired.
 """
 
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime
-from functools import reduce
 from typing import NamedTuple
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution
 
-from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import (
     Amounts,
-    MoneyMoved,
-    line_outcome_of,
     read_result,
     reason_of,
-    recorded_money,
 )
-from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
-from countermand.agents.batch.state import EndedAttempt
+from countermand.agents.batch.snapshot import read_snapshot
+from countermand.agents.batch.state import BatchItem, EndedAttempt
+from countermand.agents.batch.store import HAS_STARTED
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.audit.database import JobItemRow
 from countermand.saga.history.runs import read_closed
 from countermand.saga.history.temporal_queries import bounded_gather, quoted
 from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, SagaReport
-from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import CallOutcome, FrozenModel
 from countermand.saga.recovery.saga_reader import detail_of
 
-_WITHOUT_FAILURE = {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.REVOKED}
+_FAILURES = {*TurnOutcome} - {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.REVOKED}
 
 
 class BatchLineResult(FrozenModel):
@@ -111,28 +107,21 @@ class _LineSaga(NamedTuple):
 
     report: SagaReport
     answer: str
-    money: MoneyMoved
 
 
 async def read_report(client: Client, batch_id: str) -> BatchReport:
     """The report of a batch, whether or not it has ended. Raises as ``read_snapshot``."""
-    batch = await read_snapshot(client, batch_id)
+    batch = await read_snapshot(client, batch_id, HAS_STARTED)
     sagas_of_batch = "WorkflowId STARTS_WITH " + quoted(f"{batch_id}/")
     executions = {execution.id: execution async for execution in client.list_workflows(sagas_of_batch)}
 
-    attempts_by_index: dict[int, list[EndedAttempt]] = {index: [] for index in batch.state.ended_lines()}
-    for attempt in batch.state.ended:
-        if attempt.place in attempts_by_index:
-            attempts_by_index[attempt.place].append(attempt)
-
-    report_lines = await bounded_gather(
-        lambda attempts: _report_line(client, batch, attempts, executions), attempts_by_index.values()
-    )
+    ended = [item for item in batch.items if item.has_ended]
+    report_lines = await bounded_gather(lambda item: _report_line(client, item, executions), ended)
     return summarize(
         batch_id,
         sorted(report_lines, key=lambda line: line.number),
         list(executions.values()),
-        total=batch.state.batch.lines - len(batch.state.withdrawn),
+        total=batch.status.lines,
     )
 
 
@@ -160,12 +149,11 @@ def summarize(
     )
 
 
-async def read_failures(client: Client, batch: BatchSnapshot) -> tuple[FailureGroup, ...]:
+async def read_failures(client: Client, batch_id: str) -> tuple[FailureGroup, ...]:
     """Why a batch's lines have failed, the most frequent reason first."""
-    last_attempts = batch.state.ended.last()
-    outcomes = batch.state.ended_lines()
-    failed = [last_attempts[index] for index in sorted(outcomes) if outcomes[index] not in _WITHOUT_FAILURE]
-    sagas = await bounded_gather(lambda attempt: _read_attempt(client, batch.saga_of(attempt), attempt.state), failed)
+    batch = await read_snapshot(client, batch_id, JobItemRow.state.in_(_FAILURES))
+    failed = [item.ended_attempts[-1] for item in batch.items if item.state in _FAILURES]
+    sagas = await bounded_gather(lambda attempt: _read_attempt(client, attempt.saga, attempt.state), failed)
     reports = [saga.report for saga in sagas]
     return _failures((_failed_tool(each), each.cause) for each in reports if each.cause and _is_failure(each.cause))
 
@@ -186,10 +174,11 @@ def _failures(failed: Iterable[tuple[str, RollbackCause]]) -> tuple[FailureGroup
     return tuple(sorted(failures, key=lambda group: group.lines, reverse=True))
 
 
-async def read_line(client: Client, saga_id: str, line: BatchLine, outcome: TurnOutcome) -> BatchLineResult:
+async def read_line(client: Client, attempt: EndedAttempt) -> BatchLineResult:
     """The result of one attempt at a line, with the agent's last message."""
-    saga = await _read_attempt(client, saga_id, outcome)
-    return BatchLineResult(number=line.number, id=line.id, text=saga.answer, ending=outcome, saga=saga.report)
+    line = attempt.item.line
+    saga = await _read_attempt(client, attempt.saga, attempt.state)
+    return BatchLineResult(number=line.number, id=line.id, text=saga.answer, ending=attempt.state, saga=saga.report)
 
 
 def _outcome_totals(lines: list[BatchReportLine]) -> OutcomeTotals:
@@ -207,20 +196,18 @@ def _total(amounts: Iterable[Amounts]) -> Amounts:
     return dict(total)
 
 
-async def _report_line(
-    client: Client, batch: BatchSnapshot, attempts: list[EndedAttempt], executions: dict[str, WorkflowExecution]
-) -> BatchReportLine:
+async def _report_line(client: Client, item: BatchItem, executions: dict[str, WorkflowExecution]) -> BatchReportLine:
     """Report a line by its last attempt, with the money of all its attempts."""
-    sagas = [await _read_attempt(client, batch.saga_of(attempt), attempt.state) for attempt in attempts]
-    money = reduce(MoneyMoved.plus, (saga.money for saga in sagas))
-    line = batch.lines[attempts[-1].place]
-    last = sagas[-1]
+    outcome = TurnOutcome(item.state)
+    last = await _read_attempt(client, item.saga, outcome)
+    line = item.line
+    money = item.money
     return BatchReportLine(
         number=line.number,
         id=line.id,
         saga=last.report.id,
-        attempt=attempts[-1].attempt,
-        state=attempts[-1].state,
+        attempt=item.attempt,
+        state=outcome,
         text=line.text,
         said=last.answer,
         cause=last.report.cause,
@@ -251,15 +238,14 @@ def _failed_tool(report: SagaReport) -> str:
 
 async def _read_attempt(client: Client, saga_id: str, outcome: TurnOutcome) -> _LineSaga:
     """Read the saga of an attempt whose current outcome is known."""
-    tools = tools_of(client)
     result = await read_result(client, saga_id)
     answer = result.text if result else ""
     if result is None or result.ending is not outcome:
         record = await read_closed(client, saga_id)
         if record is not None:
-            return _LineSaga(detail_of(record).as_report(), answer, recorded_money(record, tools))
+            return _LineSaga(detail_of(record).as_report(), answer)
     if result is not None:
-        return _LineSaga(result.saga, answer, line_outcome_of(result, tools).money)
+        return _LineSaga(result.saga, answer)
 
     # The saga was terminated and is not recovered yet; or it had no step with an effect, and has expired.
-    return _LineSaga(SagaReport(id=saga_id, state=outcome.saga_state), answer, MoneyMoved())
+    return _LineSaga(SagaReport(id=saga_id, state=outcome.saga_state), answer)

@@ -1,49 +1,30 @@
-"""The state of a batch: what its workflow starts with, continues with and returns, and what its clients read.
+"""The state of a batch and of its lines, and the rules by which they change.
 
-Lines are identified by their zero-based index, and each attempt at a line is a separate saga. A line is queued, running
-or ended. It is withdrawn instead if the latest file omits it and it has no effect.
+Each attempt at a line is a separate saga. A line is queued, running or ended. It is withdrawn instead if the latest
+file omits it and it has no effect.
 """
 
 import math
-import zlib
-from base64 import b64decode, b64encode
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Collection, Sequence
 from datetime import timedelta
-from operator import not_
-from typing import Annotated, NamedTuple, Self
+from functools import reduce
+from typing import NamedTuple, Self
 
-from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
-from pydantic_core import from_json, to_json
+from pydantic import Field
 
-from countermand.agents.batch.lines import BatchRef
-from countermand.agents.batch.outcomes import Amounts, MoneyMoved
+from countermand.agents.batch.lines import BatchLine, saga_id
+from countermand.agents.batch.outcomes import Amounts, LineOutcome, MoneyMoved
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.saga.model.types import FrozenModel, Principal, SagaOptions
-
-LISTED = 1_000
-"""Up to this many attempts are serialized as a list, readable in Temporal's web UI; more are compressed."""
-
-_LETTER_BY_OUTCOME = {
-    TurnOutcome.COMMITTED: "c",
-    TurnOutcome.KEPT: "k",
-    TurnOutcome.NO_EFFECT: "n",
-    TurnOutcome.OPEN: "o",
-    TurnOutcome.COMPENSATING: "r",
-    TurnOutcome.COMPENSATED: "u",
-    TurnOutcome.NEEDS_ATTENTION: "a",
-    TurnOutcome.REVOKED: "v",
-    TurnOutcome.PARTLY_COMPENSATED: "p",
-}
-"""How outcomes are written. They are part of the histories of running batch workflows: never change them."""
-
-_OUTCOME_BY_LETTER = {letter: outcome for outcome, letter in _LETTER_BY_OUTCOME.items()}
+from countermand.saga.model.errors import AuditError
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal, SagaOptions
+from countermand.saga.records.jobs import QUEUED, RUNNING
 
 LINES_PER_RUN = 500
-"""Continue as new long before the limits of a run (51,200 events, 50 MB); a line adds about 12 KB of history."""
+"""Continue as new long before the limits of a run (51,200 events, 50 MB); a line adds some 20 KB of history."""
 
 MAX_CONCURRENCY = 500
 """Sagas at once; the server allows a workflow 2,000 pending children."""
@@ -51,120 +32,156 @@ MAX_CONCURRENCY = 500
 MAX_WAITING = 1_000
 """The most lines that may wait, as for an approval, without counting against the concurrency."""
 
-MAX_ATTEMPTS = 300_000
-"""The most attempts at a batch's lines, over all retries; their states have to fit into a payload of 2 MB."""
-
 FAILED = frozenset({TurnOutcome.COMPENSATED, TurnOutcome.NO_EFFECT})
 """The outcomes of the lines that ``--retry-failed`` runs again."""
 
 CANCELLED = "cancelled"
 """Begins the reason for the pause of a batch whose running lines are cancelled."""
 
+WITHDRAWN = "withdrawn"
 
-# The attempts at a batch's lines that have ended.
-#
-# A batch workflow passes them from run to run, for up to 100,000 lines. As separate objects they would take seconds to
-# read, and more space than a payload has. So they are kept in columns, and many of them are compressed.
+_WITHOUT_OUTCOME = {QUEUED, RUNNING, WITHDRAWN}
+
+_SHORTEST_STREAK = 5
+"""The fewest lines in a row whose failures pause a batch by default."""
 
 
 class EndedAttempt(NamedTuple):
-    """An attempt at a line that has ended. ``place`` is the line's zero-based index in the batch."""
+    """An attempt at a line that has ended."""
 
-    place: int
+    item: "BatchItem"
     attempt: int
     state: TurnOutcome
 
+    @property
+    def saga(self) -> str:
+        """The id of its saga."""
+        return saga_id(self.item.batch, self.item.line, self.attempt)
 
-@dataclass
-class EndedAttempts:
-    """Attempts in the order in which they ended, in columns of equal length.
+
+class BatchItem(FrozenModel):
+    """A line in its batch.
 
     Attributes:
-        indexes: The lines' positions in the batch.
-        numbers: Which attempt at its line each one was, from 1.
-        states: How each attempt ended.
-        last_states: How the last attempt at each line ended, by the line's index.
+        batch: The batch's id.
+        place: Its position in the batch, from 0, which never changes.
+        line: Its latest content.
+        request: The ``request_digest`` with which it has run, or will run.
+        attempt: The number of its last attempt; 0 before the first.
+        generation: That of the batch when this attempt started.
+        outcomes: Those of the attempts that have ended, by their numbers.
+        is_requeued: Whether it is to get another attempt.
+        is_omitted: Whether the latest file lacks it.
+        cancel_reason: Why its running attempt has to roll back, if it has to.
     """
 
-    indexes: list[int] = field(default_factory=list)
-    numbers: list[int] = field(default_factory=list)
-    states: list[TurnOutcome] = field(default_factory=list)
-    last_states: dict[int, TurnOutcome] = field(init=False)
+    batch: str
+    place: int
+    line: BatchLine
+    request: str
+    attempt: int = 0
+    generation: int = 0
+    outcomes: dict[int, LineOutcome] = Field(default_factory=dict)
+    is_requeued: bool = False
+    is_omitted: bool = False
+    cancel_reason: str = ""
 
-    def __post_init__(self) -> None:
-        self.last_states = dict(zip(self.indexes, self.states, strict=True))
+    @property
+    def saga(self) -> str:
+        """The id of its last attempt's saga."""
+        return saga_id(self.batch, self.line, self.attempt)
 
-    def __len__(self) -> int:
-        return len(self.indexes)
+    @property
+    def saga_state(self) -> SagaState | None:
+        """The state in which that saga has ended, if it has."""
+        last = self.outcomes.get(self.attempt)
+        return last.state.saga_state if last else None
 
-    def __iter__(self) -> Iterator[EndedAttempt]:
-        return map(EndedAttempt, self.indexes, self.numbers, self.states)
+    @property
+    def is_running(self) -> bool:
+        """Whether its last attempt has not ended."""
+        return self.attempt > 0 and self.attempt not in self.outcomes
 
-    def extend(self, attempts: Iterable[EndedAttempt]) -> None:
-        """Add the attempts that ended last."""
-        for attempt in attempts:
-            self.indexes.append(attempt.place)
-            self.numbers.append(attempt.attempt)
-            self.states.append(attempt.state)
-            self.last_states[attempt.place] = attempt.state
+    @property
+    def may_have_effect(self) -> bool:
+        """Whether it is running, or its last attempt may have left effects. It must not be started then."""
+        last = self.outcomes.get(self.attempt)
+        return last.state.executed if last else self.is_running
 
-    def updated(self, attempts: Iterable[EndedAttempt]) -> "EndedAttempts":
-        """A copy in which these attempts have their new states. Those that it lacks are added."""
-        by_number = {(each.place, each.attempt): each for each in (*self, *attempts)}
-        copy = EndedAttempts()
-        copy.extend(by_number.values())
-        return copy
+    @property
+    def state(self) -> str:
+        """``QUEUED``, ``RUNNING``, ``WITHDRAWN``, or the outcome of its last attempt."""
+        if self.is_running:
+            return RUNNING
+        if self.is_omitted and not self.may_have_effect:
+            return WITHDRAWN
+        if self.is_requeued or not self.attempt:
+            return QUEUED
+        return self.outcomes[self.attempt].state.value
 
-    def part(self, start: int, stop: int | None = None) -> tuple[EndedAttempt, ...]:
-        """The attempts from ``start`` up to ``stop``, both counted from 0."""
-        return tuple(map(EndedAttempt, self.indexes[start:stop], self.numbers[start:stop], self.states[start:stop]))
+    @property
+    def has_ended(self) -> bool:
+        """Whether its ``state`` is an outcome."""
+        return self.state not in _WITHOUT_OUTCOME
 
-    def last(self) -> dict[int, EndedAttempt]:
-        """The last attempt at each line that has ended, by the line's index."""
-        return {attempt.place: attempt for attempt in self}
+    @property
+    def ended_attempts(self) -> list[EndedAttempt]:
+        """The attempts that have ended, the oldest first."""
+        return [EndedAttempt(self, number, outcome.state) for number, outcome in sorted(self.outcomes.items())]
 
-    def last_numbers(self) -> dict[int, int]:
-        """How often each line was attempted, by the line's index."""
-        return dict(zip(self.indexes, self.numbers, strict=True))
+    @property
+    def money(self) -> MoneyMoved:
+        """What all its attempts have moved."""
+        return reduce(MoneyMoved.plus, (outcome.money for outcome in self.outcomes.values()), MoneyMoved())
+
+    def started(self, generation: int) -> Self:
+        """The line with its next attempt running."""
+        if self.state != QUEUED:
+            raise AuditError(f"line {self.line.id!r} of batch {self.batch!r} was queued by an edit of its row")
+        return self.model_copy(update={"attempt": self.attempt + 1, "generation": generation, "is_requeued": False})
+
+    def unstarted(self) -> Self:
+        """Reverse ``started``, for an attempt that has got no saga."""
+        return self.model_copy(update={"attempt": self.attempt - 1, "is_requeued": True, "cancel_reason": ""})
+
+    def ended(self, outcome: LineOutcome) -> Self:
+        """The line with a new outcome of its last attempt. If that turns out to have effects, no other one follows."""
+        outcomes = self.outcomes | {self.attempt: outcome}
+        is_requeued = self.is_requeued and not outcome.state.executed
+        return self.model_copy(update={"outcomes": outcomes, "is_requeued": is_requeued, "cancel_reason": ""})
+
+    def requeued(self) -> Self:
+        """The line queued for another attempt, unless that could repeat an effect."""
+        return self.model_copy(update={"is_requeued": not self.may_have_effect})
+
+    def retried_after(self, outcomes: Collection[TurnOutcome]) -> Self:
+        """The line queued again if it has one of these outcomes."""
+        return self.requeued() if self.state in outcomes else self
+
+    def cancelled(self, reason: str) -> Self:
+        """The line marked for a rollback if it is running."""
+        return self.model_copy(update={"cancel_reason": reason}) if self.is_running else self
+
+    def omitted(self) -> Self:
+        """The line after a file has left it out."""
+        omitted = self.model_copy(update={"is_omitted": True, "is_requeued": False})
+        return omitted.cancelled("its line was removed from the batch's file")
+
+    def erased(self) -> Self:
+        """The line without its content. It keeps its outcomes, so that its file does not run it again."""
+        line = BatchLine(number=self.line.number, id=self.line.id, text="")
+        return self.omitted().model_copy(update={"line": line})
 
 
-_LIST = TypeAdapter(tuple[EndedAttempt, ...])
+class ItemChange(NamedTuple):
+    """A line before and after a change. ``old`` is None if it was added."""
 
-
-def _compress(ended: EndedAttempts) -> str:
-    letters = "".join([_LETTER_BY_OUTCOME[state] for state in ended.states])
-    columns = to_json([ended.indexes, ended.numbers, letters])
-    return b64encode(zlib.compress(columns, level=1)).decode()
-
-
-def _decompress(text: str) -> EndedAttempts:
-    indexes, numbers, letters = from_json(zlib.decompress(b64decode(text)))
-    return EndedAttempts(indexes, numbers, [_OUTCOME_BY_LETTER[letter] for letter in letters])
-
-
-def _read(value: object) -> EndedAttempts:
-    """Validate an ``EndedField``, which may be in either of the forms that ``_write`` produces."""
-    match value:
-        case EndedAttempts():
-            return value
-        case str():
-            return _decompress(value)
-        case _:
-            ended = EndedAttempts()
-            ended.extend(_LIST.validate_python(value))
-            return ended
-
-
-def _write(ended: EndedAttempts) -> str | list[EndedAttempt]:
-    return [*ended] if len(ended) <= LISTED else _compress(ended)
-
-
-EndedField = Annotated[EndedAttempts, PlainValidator(_read), PlainSerializer(_write, when_used="json")]
-"""Attempts as a field of a model."""
+    old: BatchItem | None
+    new: BatchItem
 
 
 class FailureThreshold(FrozenModel):
-    """After how many failed lines the batch workflow pauses itself: a number, or a percentage of all lines."""
+    """After how many failed lines a batch pauses itself: a number, or a percentage of all lines."""
 
     lines: int | None = Field(default=None, ge=1)
     percent: float | None = Field(default=None, gt=0, le=100)
@@ -222,7 +239,7 @@ class BatchSettings(FrozenModel):
     concurrency: int = Field(default=32, ge=1, le=MAX_CONCURRENCY)
     lines_per_run: int = Field(default=LINES_PER_RUN, ge=1)
     stop_after: FailureThreshold | None = None
-    limit: int | None = Field(default=None, ge=0)
+    limit: int | None = Field(default=None, ge=1)
 
     @property
     def heartbeat_timeout(self) -> timedelta:
@@ -231,95 +248,6 @@ class BatchSettings(FrozenModel):
         Nobody waits for one line. At a fixed rate, the heartbeats of 500 lines would take all of a small server's time.
         """
         return timedelta(seconds=max(15, 0.3 * self.concurrency))
-
-
-class BatchState(FrozenModel):
-    """The settings and the progress of a batch.
-
-    Attributes:
-        batch: Its lines.
-        settings: How they are run.
-        generation: How often a client has started its workflow. Each time, ``ended`` may get another order.
-        paused: Why no more lines are started; empty if they are.
-        again: The indexes before ``next`` that are queued.
-        next: All lines from this index onward are queued.
-        running: The saga of each running line, by its index.
-        users: The users that running lines name, and those of the queued lines held back behind them, by index.
-        waits: What running lines wait for, by their sagas.
-        ended: The attempts that have ended.
-        omitted: The indexes of the lines that the latest file does not have.
-        failed: How many lines have failed in this generation.
-        streak: The latest failures in a row.
-        money: What all attempts have moved.
-    """
-
-    batch: BatchRef
-    settings: BatchSettings
-    generation: int = 0
-    paused: str = ""
-    again: tuple[int, ...] = ()
-    next: int = 0
-    running: dict[int, str] = Field(default_factory=dict[int, str])
-    users: dict[int, str] = Field(default_factory=dict[int, str], exclude_if=not_)
-    waits: dict[str, BatchLineWait] = Field(default_factory=dict[str, BatchLineWait])
-    ended: EndedField = Field(default_factory=EndedAttempts)
-    omitted: tuple[int, ...] = ()
-    failed: int = 0
-    streak: FailureStreak = FailureStreak()
-    money: MoneyMoved = MoneyMoved()
-
-    @property
-    def queue(self) -> list[int]:
-        """The indexes of the lines that are left to start, in their order."""
-        return [*self.again, *range(self.next, self.batch.lines)]
-
-    @property
-    def withdrawn(self) -> set[int]:
-        """The indexes of the omitted lines that have no effect, and so no longer belong to the batch."""
-        return {index for index in self.omitted if not self.may_have_effect(index)}
-
-    def may_have_effect(self, index: int) -> bool:
-        """Whether a line is running, or its last attempt may have left effects. It must not be started then."""
-        last = self.ended.last_states.get(index)
-        return index in self.running or (last is not None and last.executed)
-
-    def ended_lines(self) -> dict[int, TurnOutcome]:
-        """The outcome of each line that is not queued, running or withdrawn, by its index."""
-        others = {*self.again, *self.running, *self.withdrawn}
-        return {index: last for index, last in self.ended.last_states.items() if index not in others}
-
-    def with_queue(self, indexes: Collection[int]) -> Self:
-        """The state with exactly these indexes queued. A contiguous tail is stored as ``next`` alone."""
-        queued = set(indexes)
-        first_of_rest = self.batch.lines
-        while first_of_rest - 1 in queued and first_of_rest - 1 not in self.ended.last_states:
-            first_of_rest -= 1
-        again = tuple(sorted(index for index in queued if index < first_of_rest))
-        return self.model_copy(update={"again": again, "next": first_of_rest})
-
-    def with_ended(self, attempts: Collection[EndedAttempt], money: MoneyMoved) -> Self:
-        """The state with attempts that ended or changed unseen by the workflow, and the money that they add."""
-        if not attempts:
-            return self
-        known_numbers = self.ended.last_numbers()
-        new = {each.place for each in attempts if each.attempt > known_numbers.get(each.place, 0)}
-        running = {index: saga for index, saga in self.running.items() if index not in new}
-        changes = {"ended": self.ended.updated(attempts), "running": running, "money": self.money.plus(money)}
-        state = self.model_copy(update=changes)
-        # A line that is queued for another attempt must not get it if its last one now turns out to have an effect.
-        return state.with_queue(
-            [index for index in self.queue if index not in new and not state.may_have_effect(index)]
-        )
-
-    def retrying(self, outcomes: Collection[TurnOutcome]) -> Self:
-        """Return a copy that requeues the lines with one of these outcomes."""
-        again = [index for index, last in self.ended_lines().items() if last in outcomes and not last.executed]
-        return self.with_queue([*self.queue, *again])
-
-    def restarted(self, settings: BatchSettings) -> Self:
-        """The state with which a new batch workflow continues the batch."""
-        fresh = {"generation": self.generation + 1, "paused": "", "failed": 0, "streak": FailureStreak()}
-        return self.model_copy(update={**fresh, "settings": settings})
 
 
 class BatchStatus(FrozenModel):
@@ -356,18 +284,136 @@ class BatchStatus(FrozenModel):
         return self.paused.startswith(CANCELLED)
 
 
-def status_of(state: BatchState) -> BatchStatus:
-    """The status of a batch, from its state."""
-    states = Counter(state.ended_lines().values())
-    lines = state.batch.lines - len(state.withdrawn)
-    running = set(state.running.values())
-    return BatchStatus(
-        id=state.batch.id,
-        lines=lines,
-        running=len(running),
-        waits={saga: wait for saga, wait in state.waits.items() if saga in running},
-        states=states,
-        paused="" if states.total() == lines else state.paused,
-        taken=state.money.taken,
-        returned=state.money.returned,
-    )
+class BatchState(FrozenModel):
+    """The settings and the totals of a batch. Its size does not depend on the number of lines.
+
+    Attributes:
+        id: The batch's id.
+        settings: How its lines are run.
+        task_queue: That of its workflow.
+        commands: How many commands it has got. Each one invalidates the decisions that are not yet written.
+        generation: How often it was started or resumed.
+        paused: Why no more lines are started; empty if they are.
+        is_interrupted: Whether a command has paused it, and not one of its own rules.
+        is_restored: Whether it was unfinished at a restore, and so must never continue.
+        counts: The number of lines in each ``BatchItem.state``.
+        money: What all attempts have moved.
+        started: How many lines have started in this generation.
+        failed: How many have failed in it.
+        streak: The latest failures in a row.
+    """
+
+    id: str = Field(pattern=ID_PATTERN)
+    settings: BatchSettings
+    task_queue: str
+    commands: int = 0
+    generation: int = 0
+    paused: str = ""
+    is_interrupted: bool = False
+    is_restored: bool = False
+    counts: Counter[str] = Field(default_factory=Counter[str])
+    money: MoneyMoved = MoneyMoved()
+    started: int = 0
+    failed: int = 0
+    streak: FailureStreak = FailureStreak()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether any line is queued or running."""
+        return self.counts[QUEUED] + self.counts[RUNNING] > 0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it has work, and is not paused."""
+        return self.has_work and not self.paused
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no line is running, and none will be started."""
+        return not self.is_active and not self.counts[RUNNING]
+
+    def status(self, waits: dict[str, BatchLineWait]) -> BatchStatus:
+        """The batch's status, given what its running lines wait for."""
+        return BatchStatus(
+            id=self.id,
+            lines=self.counts.total() - self.counts[WITHDRAWN],
+            running=self.counts[RUNNING],
+            waits=waits,
+            states={outcome: self.counts[outcome] for outcome in TurnOutcome if self.counts[outcome]},
+            paused=self.paused if self.has_work else "",
+            taken=self.money.taken,
+            returned=self.money.returned,
+        )
+
+    def free_slots(self, waiting: int) -> int:
+        """How many lines may start now, if ``waiting`` of the running ones wait."""
+        if self.paused:
+            return 0
+        # Above ``MAX_WAITING``, a waiting line keeps its slot, which bounds the number of running sagas.
+        free = self.settings.concurrency - self.counts[RUNNING] + min(waiting, MAX_WAITING)
+        return min(free, self.settings.limit - self.started) if self.settings.limit else free
+
+    def after(self, changes: Sequence[ItemChange]) -> Self:
+        """The state after lines have changed, which may pause the batch."""
+        state = self
+        counts = self.counts.copy()
+        for old, new in changes:
+            counts[new.state] += 1
+            if old is not None:
+                counts[old.state] -= 1
+                state = state._after_change(old, new)
+            elif new.outcomes:
+                state = state.model_copy(update={"money": state.money.plus(new.money)})
+        # With no line left to start, a pause would prevent nothing.
+        paused = state.paused if counts[QUEUED] else self.paused
+        return state.model_copy(update={"counts": counts, "paused": paused})
+
+    def _after_change(self, old: BatchItem, new: BatchItem) -> Self:
+        if (old.attempt, old.outcomes) == (new.attempt, new.outcomes):
+            return self
+        update: dict[str, object] = {
+            "money": self.money.plus(new.money).since(old.money),
+            "started": self.started + new.is_running,
+        }
+        if old.is_running and (outcome := new.outcomes.get(old.attempt)):
+            # A line without any effect counts as failed too, since its request was not carried out.
+            update["failed"] = self.failed + (outcome.state is not TurnOutcome.COMMITTED)
+            update["streak"] = self.streak.after(outcome.reason)
+        state = self.model_copy(update=update)
+        return state.model_copy(update={"paused": self.paused or _reason_to_pause(state)})
+
+    def resumed(self, settings: BatchSettings, task_queue: str) -> "BatchState":
+        """The state at the beginning of the next generation."""
+        return BatchState(
+            id=self.id,
+            settings=settings,
+            task_queue=task_queue,
+            commands=self.commands + 1,
+            generation=self.generation + 1,
+            counts=self.counts,
+            money=self.money,
+        )
+
+    def interrupted(self, reason: str) -> Self:
+        """The state after a command has paused the batch. Only a cancellation replaces an earlier reason."""
+        paused = reason if reason.startswith(CANCELLED) else self.paused or reason
+        return self.model_copy(update={"paused": paused, "is_interrupted": True, "commands": self.commands + 1})
+
+    def restored(self) -> Self:
+        """The state after a restore has stopped the batch."""
+        paused = "a backup was restored, so its unfinished lines may have run"
+        return self.model_copy(update={"paused": paused, "is_restored": True}).interrupted(paused)
+
+
+def _reason_to_pause(state: BatchState) -> str:
+    """Why a batch has to pause itself; empty if it does not."""
+    settings = state.settings
+    if state.started == settings.limit:
+        return "it has reached its limit"
+    # The user's own threshold replaces the default rule.
+    if settings.stop_after:
+        return f"{state.failed} lines failed" if settings.stop_after.reached(state.failed, state.counts.total()) else ""
+    # Failures often end sooner than the successes that run with them, so a streak below the concurrency is normal.
+    if state.streak.lines >= max(_SHORTEST_STREAK, settings.concurrency):
+        return f"{state.streak.lines} lines in a row failed for one reason"
+    return ""

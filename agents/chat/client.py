@@ -60,7 +60,7 @@ from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_tex
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.owners import ownership_of_batch, ownership_of_session
+from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
     bounded_gather,
@@ -122,6 +122,7 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     Raises:
         SessionClosed: The name is taken by another workflow, or by the sagas of a batch or an expired conversation.
     """
+    from countermand.saga.records.jobs import ownership_of_batch  # noqa: PLC0415 - as below
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
     taken = SessionClosed(f"the name {session!r} is taken: choose another one for this conversation")
@@ -136,7 +137,7 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     if began is not None:
         return began
     # The new turns would get ids that those sagas have, or will have.
-    if await ownership_of_batch(client, session) or await records_of(client).states_in_batch(session):
+    if await ownership_of_batch(client, session) or await records_of(client).ids_in_batch(session):
         raise taken
     if await store.read_turn(session, 1) and not await describe_workflow(client, session):
         raise taken

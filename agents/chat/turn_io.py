@@ -265,7 +265,7 @@ async def _report_waits(batch_id: str, current_wait: Callable[[], BatchLineWait 
         reported = current_wait()
         # A client reads the memo without a worker, and while no batch workflow runs.
         workflow.upsert_memo({LINE_WAITS: reported})
-        # The batch may be paused.
+        # The batch's workflow may have been terminated.
         with suppress(FailureError):
             batch = workflow.get_external_workflow_handle(batch_id)
             await batch.signal(LINE_WAITS, args=[workflow.info().workflow_id, reported])

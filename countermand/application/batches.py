@@ -8,11 +8,12 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.batch_file import BatchInvalid, LineTemplates, read_batch
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import BatchLineResult, read_failures, read_line
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
-from countermand.agents.batch.state import status_of
+from countermand.agents.batch.store import ALL
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.types import JsonObject, Principal
@@ -48,24 +49,19 @@ async def wait_for_results(client: Client, batch_id: str, lines: Sequence[BatchL
     """Wait for a batch, and return the last attempt at each of these lines. Raises ``BatchConflict`` if it pauses."""
     async for _ in batches.watch(client, batch_id):
         continue
-    batch = await read_snapshot(client, batch_id)
-    if batch.state.queue or batch.state.running:
-        raise batches.BatchConflict(await _why_paused(client, batch))
+    batch = await read_snapshot(client, batch_id, ALL)
+    if batch.state.has_work:
+        raise BatchConflict(await _why_paused(client, batch))
 
-    last_attempts = {batch.lines[attempt.place].id: attempt for attempt in batch.state.ended}
-
-    async def read(line: BatchLine) -> BatchLineResult:
-        attempt = last_attempts[line.id]
-        return await read_line(client, batch.saga_of(attempt), line, attempt.state)
-
-    return await bounded_gather(read, lines)
+    items = {item.line.id: item for item in batch.items}
+    return await bounded_gather(lambda line: read_line(client, items[line.id].ended_attempts[-1]), lines)
 
 
 async def _why_paused(client: Client, batch: BatchSnapshot) -> str:
-    status = status_of(batch.state)
+    status = batch.status
     paused = f"the batch has paused after {status.ended} of {status.lines} lines: {status.paused}"
     rest = "To run the remaining lines, repeat this call with its idempotency_key"
-    if failures := await read_failures(client, batch):
+    if failures := await read_failures(client, status.id):
         retry = f"Repair the cause, and run 'countermand batch resume {status.id} --retry-failed'"
         return f"{paused} ({failures[0].message}). {retry}. {rest}"
     return f"{paused}. {rest}"

@@ -13,12 +13,11 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
 
-from countermand.agents.batch.lines import BatchRef
+from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch
 from countermand.agents.chat.session_state import TurnState, turn_id_of
 from countermand.agents.chat.store import ConversationStore, messages_of, sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
@@ -35,7 +34,6 @@ from countermand.saga.history.temporal_queries import (
     if_found,
     owner_in,
     owner_query,
-    read_start_input,
 )
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import CountermandError
@@ -94,16 +92,15 @@ async def forget(
     listed = [run async for run in client.list_workflows(owner_query(owner))]
     sessions = {run.id for run in listed if run.workflow_type == SESSION_TYPE}
     sessions |= await _stored_sessions(client, threads, owner)
-    batches = [run for run in listed if run.workflow_type == BATCH_TYPE]
     recorded = await records_of(client).ids_of(owner)
     sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {SESSION_TYPE, BATCH_TYPE}}
 
     # Check before anything changes, so that a refusal leaves the conversations open.
-    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, store, sessions), batches)
+    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, store, sessions))
     await bounded_gather(lambda session: _close(client, store, session), sessions)
     # A turn may have begun since that check. None can now that the conversations are closed, so check again.
     sagas |= await _ids_of_turns(client, store, sessions)
-    ended = await _ended_runs(client, owner, sagas, batches)
+    ended = await _ended_runs(client, owner, sagas)
 
     session_runs = await bounded_gather(lambda session: _last_run(client, session), sessions)
     await _erase_from_redis(redis, tenant, sessions)
@@ -113,20 +110,19 @@ async def forget(
     # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)
     await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
+    batches = await erase_batches(client, owner)
     await records_of(client).erase(owner)
 
     # The listed runs are deleted last: a repeated call finds everything else through them.
     listed_runs = {_WorkflowRunRef(run.id, run.run_id) for run in listed}
     ended_runs = {_WorkflowRunRef(run.id, run.run_id) for run in (*ended, *session_runs) if run}
-    pages = await _pages(client, owner, batches)
-    await _delete(client, pages)
     await _delete(client, ended_runs - listed_runs)
     await _delete(client, listed_runs)
 
     # Some ids in ``sagas`` were only derived from the numbers of turns. Count the sagas of which there was a trace.
     had_workflow = sagas & {run.id for run in ended if run.workflow_type not in _NOT_SAGAS}
     erased = had_salt | recorded | had_workflow
-    return ErasureReport(conversations=len(sessions), batches=len({run.id for run in batches}), sagas=len(erased))
+    return ErasureReport(conversations=len(sessions), batches=batches, sagas=len(erased))
 
 
 async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
@@ -198,11 +194,11 @@ async def _ids_of_turns(client: Client, store: ConversationStore, sessions: set[
     return ids
 
 
-async def _ended_runs(
-    client: Client, owner: Principal, sagas: set[str], batches: list[WorkflowExecution]
-) -> list[WorkflowExecution]:
-    """Return the newest run of each saga and batch workflow. Raises ``ErasureRefused`` unless all have ended."""
-    workflow_ids = {run.id for run in batches}
+async def _ended_runs(client: Client, owner: Principal, sagas: set[str]) -> list[WorkflowExecution]:
+    """Return the newest run of each saga's workflows. Raises ``ErasureRefused`` if one, or a batch, is running."""
+    if batch := await find_unfinished_batch(client, owner):
+        raise _still_open(f"batch {batch}")
+    workflow_ids: set[str] = set()
     for saga in sagas:
         # The saga's own workflow, its recovery, its revocation and its residuals. Each may have started one more
         # workflow, which retries its append to the audit log.
@@ -249,36 +245,6 @@ async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecut
 
 def _still_open(name: str) -> ErasureRefused:
     return ErasureRefused(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
-
-
-async def _pages(client: Client, owner: Principal, batches: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
-    """Return the workflows that store the batches' lines, except those that another user's batch also uses.
-
-    A page's id is a digest, so two users who run the same batch can share pages.
-    """
-    runs_of_others: list[WorkflowExecution] = []
-    for batch_id in {run.id for run in batches}:
-        runs = client.list_workflows(f"WorkflowId = '{batch_id}'")
-        runs_of_others += [run async for run in runs if owner_in(run.typed_search_attributes) != owner]
-
-    own_pages = await _pages_used_by(client, batches)
-    pages_of_others = await _pages_used_by(client, runs_of_others)
-    return own_pages - pages_of_others
-
-
-class _BatchInputFields(BaseModel):
-    """The relevant part of a batch's input."""
-
-    batch: BatchRef
-
-
-async def _pages_used_by(client: Client, batches: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
-    pages: set[_WorkflowRunRef] = set()
-    for run in batches:
-        state = await if_found(read_start_input(client, run.id, _BatchInputFields, run_id=run.run_id))
-        if state:
-            pages.update(_WorkflowRunRef(page.workflow_id) for page in state.batch.pages)
-    return pages
 
 
 async def _delete(client: Client, runs: set[_WorkflowRunRef]) -> None:

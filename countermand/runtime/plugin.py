@@ -14,7 +14,7 @@ from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunn
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.batch.lines import read_page
+from countermand.agents.batch.dispatch import dispatch_lines
 from countermand.agents.batch.workflow import BatchWorkflow
 from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.serving.session_activities import SessionActivities
@@ -174,7 +174,7 @@ class CountermandPlugin(SimplePlugin):
                 self.sessions.store_session,
                 self.sessions.reopen_session,
                 result_of_turn,
-                read_page,
+                dispatch_lines,
                 sweep_activity,
                 choose_sagas,
                 read_preview,

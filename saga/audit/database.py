@@ -246,6 +246,48 @@ class WriterRow(LogTables):
     writes: Mapped[int] = mapped_column(BigInteger)
 
 
+class JobRow(LogTables):
+    """A job, such as a batch: see ``saga/records/jobs.py``. It has no ``name`` until all its items are stored."""
+
+    __tablename__ = "jobs"
+    __table_args__ = (UniqueConstraint("namespace", "name"),)
+
+    id: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    namespace: Mapped[str] = mapped_column(String(256))
+    name: Mapped[str | None] = mapped_column(String(256))
+    tenant: Mapped[str] = mapped_column(String(64))
+    account: Mapped[str | None] = mapped_column(String(64))
+    version: Mapped[int]
+    updated: Mapped[int] = mapped_column(BigInteger, index=True)
+    is_cancelled: Mapped[bool]
+    body: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class JobItemRow(LogTables):
+    """An item of a job. ``saga`` is that of its last attempt, and ``account`` is empty unless it names a user.
+
+    It ``may_be_outdated`` while that saga runs, and once the saga's record differs from ``saga_state``.
+    """
+
+    __tablename__ = "job_items"
+    __table_args__ = (
+        Index("job_items_by_state", "job", "state", "place", "account"),
+        Index("job_items_by_version", "job", "version"),
+        Index("job_items_outdated", "job", "may_be_outdated"),
+    )
+
+    job: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    place: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    version: Mapped[int]
+    state: Mapped[str] = mapped_column(String(32))
+    account: Mapped[str] = mapped_column(String(64))
+    request: Mapped[str] = mapped_column(String(64), index=True)
+    saga: Mapped[str | None] = mapped_column(String(256), index=True)
+    saga_state: Mapped[str | None] = mapped_column(String(32))
+    may_be_outdated: Mapped[bool]
+    body: Mapped[bytes] = mapped_column(LargeBinary)
+
+
 class KeyRotationRow(LogTables):
     """The time since which all processes encrypt with a payload key, in an envelope. ``admin rekey`` writes it."""
 
@@ -279,7 +321,14 @@ class SaltRow(SaltTables):
 LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=4)
 SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=4)
 
-SEALED_RECORDS = (RecordVersionRow.line, RecordVersionRow.body, OncePerClaimRow.step, DailyTotalRow.total)
+SEALED_RECORDS = (
+    RecordVersionRow.line,
+    RecordVersionRow.body,
+    OncePerClaimRow.step,
+    DailyTotalRow.total,
+    JobRow.body,
+    JobItemRow.body,
+)
 """The columns of the records whose values are envelopes."""
 
 

@@ -1,6 +1,6 @@
-"""Reads the ``Ownership`` of a saga, a conversation or a batch. None means that there is no such thing.
+"""Reads the ``Ownership`` of a saga or a conversation. None means that there is no such thing.
 
-All three share Temporal's workflow ids with internal workflows. Each function accepts only its own kind, so that a
+Both share Temporal's workflow ids with internal workflows. Each function accepts only its own kind, so that a
 request to stop a saga can't reach a conversation, or the workflow that writes a saga's record.
 """
 
@@ -9,7 +9,7 @@ from temporalio.client import Client
 from countermand.saga.history.runs import all_steps, describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import SAGA_STATE, owner_in
 from countermand.saga.model.access import Ownership, Scope
-from countermand.saga.model.ids import BATCH, BATCH_TYPE, STARTED_BY, saga_id_of
+from countermand.saga.model.ids import STARTED_BY, saga_id_of
 from countermand.saga.model.types import Principal
 
 SESSION_TYPE = "ChatSession"
@@ -42,17 +42,8 @@ async def may_read_saga(client: Client, saga_id: str, scope: Scope) -> bool:
 
 async def ownership_of_session(client: Client, session: str) -> Ownership | None:
     """Who has sent a conversation's first message."""
-    return await _ownership_of(client, session, SESSION_TYPE)
-
-
-async def ownership_of_batch(client: Client, batch: str) -> Ownership | None:
-    """Who has started a batch."""
-    return await _ownership_of(client, f"{BATCH}{batch}", BATCH_TYPE)
-
-
-async def _ownership_of(client: Client, workflow_id: str, workflow_type: str) -> Ownership | None:
-    run = await describe_workflow(client, workflow_id)
-    if run is None or run.workflow_type != workflow_type:
+    run = await describe_workflow(client, session)
+    if run is None or run.workflow_type != SESSION_TYPE:
         return None
     owner = owner_in(run.typed_search_attributes)
     return Ownership.of(owner) if owner else None

@@ -69,9 +69,8 @@ BATCH_QUEUE = "-batch"
 
 _RESERVED_PREFIXES = (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, BATCH, REQUEST)
 
-# A saga's id begins with the name of its batch or conversation. ``countermand/`` and ``page/`` begin the ids of the
-# locks' workflows and of a batch's stored pages.
-RESERVED = frozenset({"countermand", "page", *(prefix.removesuffix("/") for prefix in _RESERVED_PREFIXES)})
+# A saga's id begins with the name of its batch or conversation. ``countermand/`` begins the ids of internal workflows.
+RESERVED = frozenset({"countermand", *(prefix.removesuffix("/") for prefix in _RESERVED_PREFIXES)})
 """Names forbidden for batches and conversations: their sagas' ids could collide with those of internal workflows."""
 
 

@@ -6,6 +6,7 @@ envelope, and the user's own payload codec if the client has one.
 A record has two encrypted parts: its list item, which lists show, and its body, which has all that the undos need.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Protocol, TypeVar, runtime_checkable
 
@@ -48,25 +49,47 @@ def location_of(kind: str, tenant: str, user: str | None, saga_id: str, executio
 
 async def seal(client: Client, value: BaseModel, location: StorageLocation) -> bytes:
     """Serialize and encrypt a record's list item or body."""
+    (stored,) = await seal_all(client, {location: value})
+    return stored
+
+
+async def seal_all(client: Client, values: Mapping[StorageLocation, BaseModel]) -> list[bytes]:
+    """Serialize and encrypt each value for its location."""
+    envelope = envelope_of(client)
+    codec = _users_codec(client)
     # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
-    payloads = client.data_converter.payload_converter.to_payloads([value])
-    if codec := _users_codec(client):
-        payloads = await codec.encode(payloads)
-    return envelope_of(client).seal(Payloads(payloads=payloads).SerializeToString(), location)
+    converter = client.data_converter.payload_converter
+    stored: list[bytes] = []
+    for location, value in values.items():
+        payloads = converter.to_payloads([value])
+        if codec:
+            payloads = await codec.encode(payloads)
+        stored.append(envelope.seal(Payloads(payloads=payloads).SerializeToString(), location))
+    return stored
 
 
 async def unseal(client: Client, stored: bytes, location: StorageLocation, model: type[ModelT]) -> ModelT:
     """Reverse ``seal``. Raises ``AuditError`` if the value was changed or moved, or needs another key."""
-    try:
-        serialized = envelope_of(client).open(stored, location)
-    except UndecodableValue as error:
-        raise AuditError(f"{error}; 'countermand audit verify' checks all records") from error
-
-    payloads = list(Payloads.FromString(serialized).payloads)
-    if codec := _users_codec(client):
-        payloads = await codec.decode(payloads)
-    (value,) = client.data_converter.payload_converter.from_payloads(payloads, [model])
+    (value,) = await unseal_all(client, {location: stored}, model)
     return value
+
+
+async def unseal_all(client: Client, stored: Mapping[StorageLocation, bytes], model: type[ModelT]) -> list[ModelT]:
+    """Reverse ``seal_all``. Raises as ``unseal``."""
+    envelope = envelope_of(client)
+    codec = _users_codec(client)
+    values: list[ModelT] = []
+    for location, sealed in stored.items():
+        try:
+            serialized = envelope.open(sealed, location)
+        except UndecodableValue as error:
+            raise AuditError(f"{error}; 'countermand audit verify' checks all records") from error
+
+        payloads = list(Payloads.FromString(serialized).payloads)
+        if codec:
+            payloads = await codec.decode(payloads)
+        values += client.data_converter.payload_converter.from_payloads(payloads, [model])
+    return values
 
 
 def _users_codec(client: Client) -> PayloadCodec | None:

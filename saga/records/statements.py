@@ -36,6 +36,7 @@ from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.claims import OncePerClaim, restore_claim
+from countermand.saga.records.jobs import mark_outdated
 from countermand.saga.records.search import SagaFilters, SagaQuery
 
 ColumnsT = TypeVarTuple("ColumnsT")
@@ -126,6 +127,7 @@ class SagaRecordWrite(NamedTuple):
         if term_rows:
             connection.execute(insert(SearchTermRow), term_rows)
         _change_counts(counts, connection)
+        mark_outdated([*found, *added], connection)
         return {version.leaf: version.digest for version, _ in stored}
 
 

@@ -42,7 +42,7 @@ from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
-from countermand.saga.records import claims, statements
+from countermand.saga.records import claims, jobs, statements
 from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
 from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery, contents_of, term
 from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
@@ -60,6 +60,7 @@ _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
 
 _EXPIRED_PER_SWEEP = 25 * _DELETED_AT_ONCE
+_JOBS_PER_SWEEP = 20
 
 _FROM_FIRST_VERSION = (
     "started",
@@ -168,10 +169,12 @@ class SagaRecordStore(ClosedSagaStore):
     async def delete_expired(self) -> None:
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
+        await asyncio.to_thread(self._delete_expired_jobs)
 
-    async def has_database(self) -> bool:
-        """Whether closed sagas are recorded at all."""
-        return await asyncio.to_thread(self._database) is not None
+    def _delete_expired_jobs(self) -> None:
+        if engine := self._database():
+            with writing(engine) as connection:
+                jobs.remove_jobs(jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP), connection)
 
     async def check_current(self) -> None:
         """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""
@@ -258,14 +261,13 @@ class SagaRecordStore(ClosedSagaStore):
             return []
         return await self._list_items(client, owned)
 
-    async def states_in_batch(self, batch_id: str) -> dict[str, SagaState]:
-        """Return the state of each saga of a batch, by its id. Use ``find`` to verify a state before acting on it."""
+    async def ids_in_batch(self, batch_id: str) -> set[str]:
+        """Return the ids of a batch's recorded sagas."""
         # "0" is the character that follows "/". Unlike LIKE, a range uses the index.
         is_in_batch = (RecordRow.saga > f"{batch_id}/") & (RecordRow.saga < f"{batch_id}0")
-        query = select(RecordRow.saga, RecordRow.state).where(is_in_batch, RecordRow.decided >= self._expiry_cutoff())
+        query = select(RecordRow.saga).where(is_in_batch, RecordRow.decided >= self._expiry_cutoff())
         await self.check_current()
-        rows = await self._rows(query.order_by(RecordRow.started))
-        return {saga_id: SagaState(state) for saga_id, state in rows}
+        return {row.saga for row in await self._rows(query)}
 
     async def with_effects_for(self, requests: Sequence[str], tenant: str) -> dict[str, str]:
         """Find the sagas that have run with one of these request digests, and may have left effects.

@@ -13,6 +13,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
+from countermand.agents.batch.maintenance import stop_restored_batches
 from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cli.options.graphs import configured_application
@@ -213,9 +214,10 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
             print_progress("Looking for sagas that Temporal has and the log lacks")
             appended = await append_lost(client, log)
         held = await hold_everything(client)
+        batches = await stop_restored_batches(client)
         with closing(open_checkpoints(settings)) as threads:
             closed = await close_conversations(client, ConversationStore(threads))
-        held = held.model_copy(update={"stopped": tuple(sorted({*held.stopped, *closed}))})
+        held = held.model_copy(update={"stopped": tuple(sorted({*held.stopped, *batches, *closed}))})
 
     # ``saga reconcile`` finds effects through a tool's ``list_effects``. For the other tools, the operator must look
     # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.

@@ -6,17 +6,17 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from pydantic import JsonValue
-from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.report import read_failures
-from countermand.agents.batch.snapshot import BatchNotFound, read_snapshot
 from countermand.agents.batch.state import BatchStatus
-from countermand.saga.history.temporal_queries import bounded_gather, owner_query
+from countermand.agents.batch.store import list_batches
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.access import Scope
-from countermand.saga.model.ids import BATCH
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject
+from countermand.saga.records.jobs import is_owned_by
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
 
@@ -28,23 +28,9 @@ RATE_WINDOW = 30.0
 
 async def listed(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest batches with their status."""
-    query = f"WorkflowType = 'BatchWorkflow' AND {owner_query(scope)}"
-    newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]
-    # A batch may have several runs. From the oldest to the newest, so that the newest run's status is the one kept.
-    running = {
-        execution.id.removeprefix(BATCH): execution.status is WorkflowExecutionStatus.RUNNING
-        for execution in reversed(newest)
-    }
-
-    async def describe(batch: str) -> JsonObject | None:
-        try:
-            status = await batches.status(client, batch)
-        except BatchNotFound:
-            return None
-        return {**_status(status), "live": running[batch]}
-
-    described = await bounded_gather(describe, reversed(running))
-    topic.put("batches", [row for row in described if row])
+    newest = await list_batches(client, is_owned_by(scope), limit=MAX_LISTED)
+    statuses = await bounded_gather(lambda batch: batches.status(client, batch), newest)
+    topic.put("batches", [_status(status) for status in statuses])
 
 
 async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:
@@ -87,26 +73,22 @@ class _ThroughputMeter:
 async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -> None:
     """Publish a batch's progress until it ends or pauses, and then its failures."""
     rate = _ThroughputMeter()
-    stored = await read_snapshot(client, batch)
     async with aclosing(batches.watch(client, batch)) as watched:
         async for status, ended in watched:
-            if any(attempt.place >= len(stored.lines) for attempt in ended):
-                # A corrected file has added lines.
-                stored = await read_snapshot(client, batch)
             for attempt in ended:
-                line = stored.lines[attempt.place]
+                line = attempt.item.line
                 row: JsonObject = {
                     "number": line.number,
                     "id": line.id,
                     "text": line.text,
                     "state": attempt.state,
                     "attempt": attempt.attempt,
-                    "saga": stored.saga_of(attempt),
+                    "saga": attempt.saga,
                 }
-                topic.put(f"line/{attempt.place}", row)
+                topic.put(f"line/{attempt.item.place}", row)
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
 
-    failures = await read_failures(client, await read_snapshot(client, batch))
+    failures = await read_failures(client, batch)
     topic.put("failures", [as_json(failure) for failure in failures])
 
 

@@ -14,11 +14,12 @@ from typing_extensions import override
 
 from countermand.agents.chat.client import ownership_of_conversation
 from countermand.agents.chat.session_state import parse_turn_id
-from countermand.saga.history.owners import ownership_of_batch, ownership_of_saga
+from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
+from countermand.saga.records.jobs import ownership_of_batch
 from countermand.servers.access.failures import EXPECTED, response_to
 from countermand.servers.access.users import Permission, RequestDenied
 from countermand.servers.web.sign_in import user_of

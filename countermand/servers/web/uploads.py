@@ -14,13 +14,13 @@ from pathlib import PurePath
 from pydantic import Field, JsonValue
 
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import find_duplicates
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
 from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, read_batch
-from countermand.agents.batch.snapshot import read_start_state
 from countermand.agents.batch.state import BatchSettings
-from countermand.saga.history.owners import ownership_of_batch
+from countermand.agents.batch.store import BatchNotFound, load_batch
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import FrozenModel
+from countermand.saga.records.jobs import ownership_of_batch
 from countermand.servers.access.users import MESSAGE_COST, Permission
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.site import RequestContext
@@ -64,8 +64,6 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
     owner = await ownership_of_batch(chat.client, batch_id) or Ownership.of(call.user.principal)
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
-    if not key_of(call):
-        await _refuse_duplicates(call, upload, batch_id, batch)
 
     settings = BatchSettings(
         model=chat.model,
@@ -74,16 +72,15 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
         options=chat.options,
     )
     queue = batches.queue_of_batches(chat.task_queue)
-    started = await batches.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
-    return {"batch": batch_id, "started": started}
-
-
-async def _refuse_duplicates(call: RequestContext, upload: BatchUpload, batch_id: str, batch: ParsedBatchFile) -> None:
-    """Raise ``BatchConflict`` if a renamed file would execute the lines of another batch again."""
-    if duplicates := await find_duplicates(call.site.client, batch_id, batch.lines, tenant=call.user.tenant):
-        raise batches.BatchConflict(
-            f"{upload.name}: {duplicates}: remove them, or give them new ids to run them again; nothing was started"
+    try:
+        started = await batches.start(
+            chat.client, batch_id, batch.lines, settings, task_queue=queue, refuse_duplicates=not key_of(call)
         )
+    except DuplicateLines as duplicates:
+        raise BatchConflict(
+            f"{upload.name}: {duplicates}: remove them, or give them new ids to run them again; nothing was started"
+        ) from duplicates
+    return {"batch": batch_id, "started": started}
 
 
 async def check_policy(call: RequestContext, batch_id: str) -> None:
@@ -92,9 +89,12 @@ async def check_policy(call: RequestContext, batch_id: str) -> None:
     Raises:
         BatchConflict: The batch began under another policy.
     """
-    began = await read_start_state(call.site.client, batch_id)
-    if began is not None and began.settings.graph.policy != call.site.template.graph.policy:
-        raise batches.BatchConflict(
+    try:
+        batch = await load_batch(call.site.client, batch_id)
+    except BatchNotFound:
+        return
+    if batch.state.settings.graph.policy != call.site.template.graph.policy:
+        raise BatchConflict(
             f"batch {batch_id!r} began under another policy: upload only the lines that are left, under another name"
         )
 

@@ -145,8 +145,7 @@ async def batch(sagas: Countermand, _name: str) -> list[str]:
     """A batch of a line that commits, and of one that is refused."""
     graph: Any = create_agent(Obedient(script=()), SLOW_BANK.declared)
     await sagas.arun_batch(["book_item:flight", "book_item:car"], graph=sagas.serve(graph, name="batches"))
-    client = await sagas.client()
-    return [*await _ids_of(client, "BatchWorkflow"), *await _ids_of(client, "StoredData")]
+    return await _ids_of(await sagas.client(), "BatchWorkflow")
 
 
 async def revocation_job(sagas: Countermand, _name: str) -> list[str]:
@@ -155,7 +154,8 @@ async def revocation_job(sagas: Countermand, _name: str) -> list[str]:
     await (await sagas.client()).get_workflow_handle(saga.id).result()
     preview = await sagas.apreview_revoke(Selection(id=saga.id), by="golden")
     await sagas.aconfirm_revoke(preview.id, by="golden", reason="sent back")
-    return [saga.id, *await _ids_of(await sagas.client(), "RevocationJob")]
+    client = await sagas.client()
+    return [saga.id, *await _ids_of(client, "RevocationJob"), *await _ids_of(client, "StoredData")]
 
 
 async def revocation_by_id(sagas: Countermand, name: str) -> list[str]:

@@ -16,7 +16,7 @@ from tests.support.plans import PlansPlugin
 
 
 async def new_namespace(client: Client, *, retention: timedelta, has_one_database: bool = False) -> Client:
-    """A client of a new namespace, still without custom search attributes."""
+    """A client of a new namespace with the same temporary database, still without custom search attributes."""
     name = f"test-{uuid.uuid4().hex[:12]}"
     data = {} if has_one_database else {TEST_NAMESPACE: "true"}
     kept = Duration()
@@ -25,7 +25,9 @@ async def new_namespace(client: Client, *, retention: timedelta, has_one_databas
         RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=kept, data=data)
     )
     theirs = await Client.connect(
-        client.service_client.config.target_host, namespace=name, plugins=[PlansPlugin(tools_of(client))]
+        client.service_client.config.target_host,
+        namespace=name,
+        plugins=[PlansPlugin(tools_of(client)), *client.config()["plugins"][1:]],
     )
 
     async def known() -> bool:

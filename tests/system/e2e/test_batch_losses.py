@@ -12,8 +12,8 @@ from temporalio.service import RPCError
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.client import BatchNotFound
 from countermand.agents.batch.report import BatchLineResult
+from countermand.agents.batch.store import BatchNotFound
 from countermand.runtime.client import connect
 from countermand.settings import Settings
 from countermand.testing.servers import DEADLINE, until

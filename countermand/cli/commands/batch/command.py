@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -15,7 +16,13 @@ from rich.text import Text
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import STANDARD_INPUT, DuplicateLines, default_batch_id, find_duplicates
+from countermand.agents.batch.amendments import (
+    STANDARD_INPUT,
+    BatchConflict,
+    DuplicateLines,
+    LinesAlreadyExecuted,
+    default_batch_id,
+)
 from countermand.agents.batch.batch_file import (
     BatchInvalid,
     InvalidBatchLine,
@@ -24,7 +31,7 @@ from countermand.agents.batch.batch_file import (
     read_batch,
 )
 from countermand.agents.batch.report import read_failures, read_line, read_report
-from countermand.agents.batch.snapshot import BatchNotFound, BatchSnapshot, read_snapshot, read_start_state
+from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.state import (
     MAX_CONCURRENCY,
     BatchSettings,
@@ -32,8 +39,8 @@ from countermand.agents.batch.state import (
     EndedAttempt,
     FailureThreshold,
     outcomes_to_retry,
-    status_of,
 )
+from countermand.agents.batch.store import load_batch
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import (
@@ -187,12 +194,6 @@ async def run(
     queue = batches.queue_of_batches(selected.task_queue)
 
     async with temporal_client(selected.settings, selected.tools) as client:
-        if not again:
-            # An edited or renamed file gets another batch id by default, so its other lines would take effect again.
-            with _showing_progress("looking for lines that other batches have executed"):
-                duplicates = await find_duplicates(client, name, read.lines, tenant=owner.tenant)
-            _confirm_duplicates(file, duplicates, as_json=json_output)
-
         settings = BatchSettings(
             model=chosen,
             graph=selected.graph,
@@ -201,15 +202,22 @@ async def run(
             options=options_of(selected.settings),
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
+        start = partial(batches.start, client, name, read.lines, settings, task_queue=queue, retry=options.retry)
+        storing = f"storing {len(read.lines):,} lines"
         async with watch.pausing_if_interrupted(settings):
             try:
-                with _showing_progress(f"storing {len(read.lines):,} lines"):
-                    await batches.start(client, name, read.lines, settings, task_queue=queue, retry=options.retry)
-            except batches.LinesAlreadyExecuted as error:
+                # An edited or renamed file gets another batch id by default, so its lines would take effect again.
+                with _showing_progress(storing):
+                    await start(refuse_duplicates=not again)
+            except DuplicateLines as duplicates:
+                _confirm_duplicates(file, duplicates, as_json=json_output)
+                with _showing_progress(storing):
+                    await start()
+            except LinesAlreadyExecuted as error:
                 # A corrected file has changed lines that may already have had their effects.
                 _report_invalid(file, error.refused, as_json=json_output)
                 raise _nothing_done(file, error.refused) from error
-            except batches.BatchConflict as error:
+            except BatchConflict as error:
                 raise CommandError(f"{file}: {error}", USAGE) from error
             code = await watch.serve_and_show(selected)
 
@@ -252,10 +260,8 @@ def _client_for(selected: SelectedGraph | None) -> AbstractAsyncContextManager[C
 
 async def _settings_of(client: Client, batch: str, selected: SelectedGraph | None) -> BatchSettings:
     """Return a batch's settings. Raises ``CommandError`` if the command names a different graph."""
-    start = await read_start_state(client, batch)
-    if start is None:
-        raise BatchNotFound(batch)
-    needed = start.settings.graph
+    settings = (await load_batch(client, batch)).state.settings
+    needed = settings.graph
     # The demo's graph has no task queue of its own, and needs no check: every worker serves it.
     if (
         selected
@@ -263,7 +269,7 @@ async def _settings_of(client: Client, batch: str, selected: SelectedGraph | Non
         and (needed.task_queue, needed.name) != (selected.task_queue, selected.graph.name)
     ):
         raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
-    return start.settings
+    return settings
 
 
 @batch_commands.command
@@ -413,21 +419,18 @@ class _BatchWatcher:
         if not self.as_json:
             for note in _rollbacks_in(batch):
                 stderr().print(note, style="yellow", soft_wrap=True)
-        # JSON has each attempt once. A canary shows only those that its own workflow has made.
-        began = None if self.as_json else await read_start_state(self.client, self.batch)
-        shown = {(each.place, each.attempt) for each in (began.ended if began else ())}
+        shown: set[str] = set()
         with BatchProgressDisplay(stderr(), self.batch, quiet=self.as_json) as progress:
             async with aclosing(batches.watch(self.client, self.batch)) as updates:
                 async for now, ended in updates:
                     progress.show(now)
-                    if self.as_json or self.shows_answers:
-                        new = [each for each in ended if (each.place, each.attempt) not in shown]
-                        shown.update((each.place, each.attempt) for each in new)
-                        await self._print_lines(batch, new)
+                    new = [each for each in ended if each.saga not in shown and self._prints(each, batch)]
+                    shown.update(each.saga for each in new)
+                    await self._print_lines(new)
 
         batch = await read_snapshot(self.client, self.batch)
-        now = status_of(batch.state)
-        failures = await read_failures(self.client, batch)
+        now = batch.status
+        failures = await read_failures(self.client, self.batch)
         if not self.as_json:
             for line in failure_lines(failures):
                 stderr().print(line, style="yellow", soft_wrap=True)
@@ -437,15 +440,14 @@ class _BatchWatcher:
             print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
         return _exit_code(now.states, unfinished=now.lines - now.ended)
 
-    async def _print_lines(self, batch: BatchSnapshot, ended: Sequence[EndedAttempt]) -> None:
+    def _prints(self, ended: EndedAttempt, batch: BatchSnapshot) -> bool:
+        """JSON has every attempt. A canary shows only those that it has started."""
+        is_own = (ended.attempt, ended.item.generation) == (ended.item.attempt, batch.state.generation)
+        return self.as_json or (self.shows_answers and is_own)
+
+    async def _print_lines(self, ended: Sequence[EndedAttempt]) -> None:
         """Print the result of each attempt."""
-        if any(attempt.place >= len(batch.lines) for attempt in ended):
-            # Another operator has added lines.
-            batch = await read_snapshot(self.client, self.batch)
-        reports = await bounded_gather(
-            lambda each: read_line(self.client, batch.saga_of(each), batch.lines[each.place], each.state), ended
-        )
-        for line in reports:
+        for line in await bounded_gather(partial(read_line, self.client), ended):
             if self.as_json:
                 print_json(line.model_dump(mode="json"))
             else:
@@ -454,8 +456,8 @@ class _BatchWatcher:
 
 async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> BatchStatus:
     batch = await read_snapshot(client, batch_id)
-    now = status_of(batch.state)
-    failures = await read_failures(client, batch)
+    now = batch.status
+    failures = await read_failures(client, batch_id)
     needs_worker = await _needs_worker(client, batch)
     if as_json:
         main_failures = [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]
@@ -475,9 +477,9 @@ async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> Batc
 
 async def _needs_worker(client: Client, batch: BatchSnapshot) -> bool:
     """Whether a batch has work that no worker takes. A few of its workflows are enough to show that."""
-    working = [saga for saga in batch.state.running.values() if saga not in batch.state.waits]
-    sample = [*batch.cancelling, *working][:_SAMPLED_LINES]
-    return await batches.lacks_worker(client, [batch.run.id, *sample] if batch.is_active else sample)
+    sample = [*batch.cancelling, *batch.working][:_SAMPLED_LINES]
+    workflow_id = batches.handle_of(client, batch.state.id).id
+    return not batch.state.is_idle and await batches.lacks_worker(client, [workflow_id, *sample])
 
 
 def _rollbacks_in(batch: BatchSnapshot) -> list[str]:
@@ -488,14 +490,12 @@ def _rollbacks_in(batch: BatchSnapshot) -> list[str]:
     return [f"{lines} will be undone, after a cancel or a removal from the file."]
 
 
-def _confirm_duplicates(file: str, duplicates: DuplicateLines | None, *, as_json: bool) -> None:
+def _confirm_duplicates(file: str, duplicates: DuplicateLines, *, as_json: bool) -> None:
     """Ask whether to run lines again that another batch already committed.
 
     Raises:
         CommandError: The answer is no, or there is no terminal.
     """
-    if duplicates is None:
-        return
     can_ask = sys.stdin.isatty() and not as_json
     if can_ask and _yes(f"{file}: {duplicates}. Place them again?"):
         return

@@ -96,6 +96,40 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id"),
     )
     op.create_table(
+        "jobs",
+        sa.Column("id", sa.BigInteger(), autoincrement=False, nullable=False),
+        sa.Column("namespace", sa.String(length=256), nullable=False),
+        sa.Column("name", sa.String(length=256), nullable=True),
+        sa.Column("tenant", sa.String(length=64), nullable=False),
+        sa.Column("account", sa.String(length=64), nullable=True),
+        sa.Column("version", sa.Integer(), nullable=False),
+        sa.Column("updated", sa.BigInteger(), nullable=False),
+        sa.Column("is_cancelled", sa.Boolean(), nullable=False),
+        sa.Column("body", sa.LargeBinary(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+        sa.UniqueConstraint("namespace", "name"),
+    )
+    op.create_index(op.f("ix_jobs_updated"), "jobs", ["updated"], unique=False)
+    op.create_table(
+        "job_items",
+        sa.Column("job", sa.BigInteger(), autoincrement=False, nullable=False),
+        sa.Column("place", sa.Integer(), autoincrement=False, nullable=False),
+        sa.Column("version", sa.Integer(), nullable=False),
+        sa.Column("state", sa.String(length=32), nullable=False),
+        sa.Column("account", sa.String(length=64), nullable=False),
+        sa.Column("request", sa.String(length=64), nullable=False),
+        sa.Column("saga", sa.String(length=256), nullable=True),
+        sa.Column("saga_state", sa.String(length=32), nullable=True),
+        sa.Column("may_be_outdated", sa.Boolean(), nullable=False),
+        sa.Column("body", sa.LargeBinary(), nullable=False),
+        sa.PrimaryKeyConstraint("job", "place"),
+    )
+    op.create_index(op.f("ix_job_items_request"), "job_items", ["request"], unique=False)
+    op.create_index(op.f("ix_job_items_saga"), "job_items", ["saga"], unique=False)
+    op.create_index("job_items_by_state", "job_items", ["job", "state", "place", "account"], unique=False)
+    op.create_index("job_items_by_version", "job_items", ["job", "version"], unique=False)
+    op.create_index("job_items_outdated", "job_items", ["job", "may_be_outdated"], unique=False)
+    op.create_table(
         "payload_key_rotations",
         sa.Column("key_id", sa.String(length=16), nullable=False),
         sa.Column("since", sa.LargeBinary(), nullable=False),

@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
@@ -13,6 +13,7 @@ from temporalio.client import Client
 
 from countermand import Call, Countermand, Selection, ToolRefused, compensable
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import DuplicateLines
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings, BatchStatus, FailureThreshold
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -26,6 +27,16 @@ from countermand.settings import Settings
 def lines_of(texts: dict[str, str]) -> list[BatchLine]:
     """A file, from the texts of its lines by their ids."""
     return [BatchLine(number=number, id=name, text=text) for number, (name, text) in enumerate(texts.items(), start=1)]
+
+
+async def duplicates_of(client: Client, batch: str, lines: Sequence[BatchLine], settings: BatchSettings) -> list[str]:
+    """The ids of the lines for which a file is refused. If it is accepted, it is cancelled before it runs."""
+    try:
+        await batches.start(client, batch, lines, settings, task_queue="unserved", refuse_duplicates=True)
+    except DuplicateLines as duplicates:
+        return [line.id for line in duplicates.lines]
+    await batches.cancel(client, batch, "only a test")
+    return []
 
 
 class Shop:

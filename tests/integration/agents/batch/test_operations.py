@@ -13,10 +13,9 @@ from langgraph.runtime import Runtime
 
 from countermand import Countermand, CountermandError, Policy
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import find_duplicates
+from countermand.agents.batch.amendments import LinesAlreadyExecuted
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import read_failures, read_report
-from countermand.agents.batch.snapshot import read_snapshot
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.policy.approvals import (
@@ -27,7 +26,7 @@ from countermand.saga.policy.approvals import (
     reviewed_among,
 )
 from countermand.testing.servers import until
-from tests.integration.agents.batch.shop import Shop, lines_of, open_shop
+from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
 from tests.support.own_graphs import simulated_settings
 
 
@@ -69,11 +68,11 @@ async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop
     await shop.start_worker()
     await shop.watch()
 
-    with pytest.raises(batches.LinesAlreadyExecuted, match="another user or configuration: pass the same options"):
+    with pytest.raises(LinesAlreadyExecuted, match="another user or configuration: pass the same options"):
         await shop.run({second_id: "ok a"})
 
 
-async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_path: Path) -> None:
+async def test_lines_are_remembered_when_only_their_records_are_left(tmp_path: Path) -> None:
     file = {"a": "ok a", "b": "fail b", "c": "fail c"}
     settings = simulated_settings(tmp_path)
     async with open_shop(settings) as first:
@@ -83,7 +82,7 @@ async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_
     namespace = simulated_settings(tmp_path / "other").namespace
     async with open_shop(settings.model_copy(update={"namespace": namespace})) as shop:
         shop.batch = first.batch
-        with pytest.raises(batches.LinesAlreadyExecuted, match="'a' was already executed with different content"):
+        with pytest.raises(LinesAlreadyExecuted, match="'a' was already executed with different content"):
             await shop.run(file | {"a": "ok other"})
         status = await shop.run(file | {"b": "ok b", "d": "ok d"})
         report = await read_report(await shop.client(), shop.batch)
@@ -97,7 +96,7 @@ async def test_failures_of_one_tool_are_counted_by_their_reasons(shop: Shop) -> 
     await shop.run({"a": "fail lamps 1", "b": "fail sofas", "c": "fail lamps 2"})
 
     client = await shop.client()
-    failures = await read_failures(client, await read_snapshot(client, shop.batch))
+    failures = await read_failures(client, shop.batch)
 
     assert [(each.lines, "lamps" in each.message) for each in failures] == [(2, True), (1, False)]
 
@@ -184,8 +183,7 @@ async def test_a_renamed_file_is_compared_with_the_lines_that_have_run_or_still_
     texts = {"a": "ok a", "b": "fail b", "c": "ok c"}
 
     async def duplicates() -> list[str]:
-        found = await find_duplicates(await shop.client(), "renamed", lines_of(texts), tenant="default")
-        return [line.id for line in found.lines] if found else []
+        return await duplicates_of(await shop.client(), "renamed", lines_of(texts), BatchSettings(graph=shop.graph))
 
     await shop.run(texts, limit=2)
     assert await duplicates() == ["a", "c"]

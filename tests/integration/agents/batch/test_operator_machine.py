@@ -19,8 +19,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.state import outcomes_to_retry
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, open_shop
 from tests.support.own_graphs import simulated_settings
@@ -150,7 +152,7 @@ class OperatorMachine(RuleBasedStateMachine):
             return
         if self._expected.refuses(file):
             note("refused")
-            with pytest.raises(batches.BatchConflict):
+            with pytest.raises(BatchConflict):
                 self._do(self._shop.start(file, retry=retry, limit=limit))
             return
         self._do(self._shop.start(file, retry=retry, limit=limit))
@@ -172,6 +174,11 @@ class OperatorMachine(RuleBasedStateMachine):
             self._expected.is_paused = True
         if exits:
             self._do(self._shop.stop_worker())
+
+    @rule()
+    def terminate_workflow(self) -> None:
+        self._do(if_found(batches.handle_of(self._client, self._shop.batch).terminate()))
+        self._expected.is_paused = True
 
     @rule()
     def cancel(self) -> None:

@@ -8,8 +8,9 @@ import pytest
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand import CountermandError, SagaState
-from countermand.agents.batch.client import BatchConflict, start
-from countermand.agents.batch.lines import BatchLine, split_into_pages, store_pages
+from countermand.agents.batch.amendments import BatchConflict
+from countermand.agents.batch.client import start
+from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.store import EXPIRED, ConversationStore, conversations_of
@@ -168,11 +169,9 @@ async def test_a_conversation_that_the_database_lacks_continues_only_if_another_
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
     lines = [BatchLine(number=1, id="a", text="hello")]
-    _, pages = split_into_pages("b", lines)
     batch = BatchSettings(model="stub", graph=env.serve())
     run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
     async with build_worker(client, task_queue=env.task_queue):
-        await store_pages(client, pages, task_queue=env.task_queue)
         committed, revoked = [(await env.run_plan(*ORDER_PLAN[:RESERVE])).id for _ in range(2)]
         lost = await half_an_order(env)
         await idle.say("hello")

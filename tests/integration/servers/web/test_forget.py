@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from countermand import Principal, SagaState, TenantScope
-from countermand.agents.batch.lines import load_lines
-from countermand.agents.batch.snapshot import handle_of
+from countermand.agents.batch.client import handle_of
+from countermand.agents.batch.store import ALL, BatchNotFound, load_batch
 from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.session_state import SendMessageRequest, TurnState
 from countermand.agents.chat.store import messages_of
@@ -107,13 +107,14 @@ async def test_a_batch_is_erased_without_another_tenants_equal_lines(
         await shop.post("/api/batches", {"name": "a.csv", "content": "text\nhello"}, caller)
         for caller in ("operator-own", "operator-foreign")
     ]
-    own, foreign = [(await handle_of(client, upload.json()["batch"]).result()).batch for upload in uploads]
+    own, foreign = [upload.json()["batch"] for upload in uploads]
+    await handle_of(client, own).result()
 
     async def deleted() -> bool:
-        return await describe_workflow(client, own.pages[0].workflow_id) is None
+        return await describe_workflow(client, f"batch/{own}") is None
 
     async def listed() -> int:
-        return (await client.count_workflows(f"WorkflowId = 'batch/{own.id}'")).count
+        return (await client.count_workflows(f"WorkflowId = 'batch/{own}'")).count
 
     await until(listed)
     async with RedisConnection(page_valkey.url, PATIENT) as redis:
@@ -124,4 +125,6 @@ async def test_a_batch_is_erased_without_another_tenants_equal_lines(
             await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
     await until(deleted)
-    assert [line.text for line in await load_lines(client, foreign)] == ["hello"]
+    with pytest.raises(BatchNotFound):
+        await load_batch(client, own)
+    assert [item.line.text for item in (await load_batch(client, foreign, ALL)).items] == ["hello"]

@@ -8,14 +8,15 @@ from dataclasses import dataclass
 
 import pytest
 
+from countermand import Principal
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import find_duplicates
-from countermand.agents.batch.client import BatchConflict, LinesAlreadyExecuted
+from countermand.agents.batch.amendments import BatchConflict, LinesAlreadyExecuted
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import read_report
 from countermand.agents.batch.state import FAILED, BatchSettings, BatchStatus, FailureThreshold
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.testing.servers import until
+from tests.integration.agents.batch.shop import duplicates_of
 from tests.support.keys import saga_among
 from tests.support.models.desks import PARTIAL_ORDERS
 from tests.support.sagas.env import DemoEnv
@@ -242,11 +243,10 @@ async def test_lines_that_another_batch_has_placed_are_found(batch: NamedBatch) 
     await batch.run(*lines)
 
     async def found(batch_id: str, *file: BatchLine, tenant: str = "default") -> list[str]:
-        duplicates = await find_duplicates(batch.env.client, batch_id, file, tenant=tenant)
-        return [line.id for line in duplicates.lines] if duplicates else []
+        settings = BatchSettings(graph=batch.env.serve(), principal=Principal(tenant=tenant))
+        return await duplicates_of(batch.env.client, batch_id, file, settings)
 
-    await until(lambda: found("other", *lines))
     assert await found("other", order(one), order(two, 2), order(three, 3)) == [one]
     assert await found(batch.id, *lines) == []
-    assert await found("other", *lines, tenant="globex") == []
+    assert await found("foreign", *lines, tenant="globex") == []
     assert await found("other", order(one, plan="large"), order(one).model_copy(update={"id": "new"})) == []

@@ -2,7 +2,7 @@
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
-from countermand.agents.batch.state import BatchSettings, status_of
+from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.operations import StepCompletion, complete
 from countermand.testing.servers import until
@@ -36,4 +36,5 @@ async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:
         client, StepCompletion(key=(await awaited(client, f"{batch}/l1")).key, status="done", result={"receipt": 7})
     )
 
-    assert status_of(await batches.handle_of(client, batch).result()).states == {TurnOutcome.COMMITTED: 4}
+    await batches.handle_of(client, batch).result()
+    assert (await batches.status(client, batch)).states == {TurnOutcome.COMMITTED: 4}

@@ -14,27 +14,22 @@ from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.batch_file import MAX_LINES
-from countermand.agents.batch.client import BatchConflict, BatchNotFound
-from countermand.agents.batch.lines import BatchLine, BatchPageRef, BatchRef, saga_id, split_into_pages, store_pages
+from countermand.agents.batch.lines import BatchLine, saga_id
 from countermand.agents.batch.state import (
     FAILED,
-    MAX_ATTEMPTS,
     BatchSettings,
-    BatchState,
     BatchStatus,
     EndedAttempt,
-    EndedAttempts,
     FailureThreshold,
-    status_of,
 )
-from countermand.agents.batch.workflow import BatchWorkflow
+from countermand.agents.batch.store import BatchNotFound, load_batch
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.idempotency_keys import saga_digest
-from countermand.saga.model.ids import BATCH
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -116,13 +111,13 @@ async def captured_by_saga(world: WorldUnderTest) -> Counter[str]:
 
 async def check_against_world(batch: Batch, status: BatchStatus, ended: list[EndedAttempt]) -> None:
     """Check that each line ended once, only committed sagas and residuals have effects, and the sums match."""
-    assert sorted(one.place for one in ended) == list(range(len(batch.lines)))
+    assert sorted(one.item.place for one in ended) == list(range(len(batch.lines)))
     assert status.ended == len(batch.lines)
     assert dict(Counter(one.state for one in ended)) == status.states
     committed: set[str] = set()
     residual: set[str] = set()
     for one in ended:
-        saga = (await batch.result(one.place)).saga
+        saga = (await batch.result(one.item.place)).saga
         assert saga.state == one.state
         if saga.state is SagaState.COMMITTED:
             committed.add(saga_digest(saga.id))
@@ -218,7 +213,7 @@ async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: DemoEnv) ->
     assert await batch.resume(retry=True)
     status, ended = await batch.watch_to_end()
     assert status.states == {SagaState.COMMITTED: 3}
-    assert [(one.place, one.attempt) for one in ended[3:]] == [(0, 2), (1, 2)]
+    assert [(one.item.place, one.attempt) for one in ended if one.attempt > 1] == [(0, 2), (1, 2)]
     assert sum((await captured_by_saga(saga_env.world)).values()) == status.taken["usd"] == 3 * 6_700
     assert not await batch.resume(retry=True)
 
@@ -229,7 +224,7 @@ async def test_a_batch_pauses_itself_after_too_many_failures_and_can_be_resumed(
     await batch.start()
     status, ended = await batch.watch_to_end()
     assert status.paused == "3 lines failed"
-    assert [one.place for one in ended] == [0, 1, 2]
+    assert [one.item.place for one in ended] == [0, 1, 2]
     assert await batch.resume()
     status, _ = await batch.watch_to_end()
     assert not status.paused
@@ -310,7 +305,7 @@ async def test_a_running_batch_gets_another_concurrency_and_its_watcher_stays(sa
 
     status, ended = await watching
     await check_against_world(batch, status, ended)
-    assert (await batches.handle_of(saga_env.client, batch.id).result()).settings.concurrency == 4
+    assert (await load_batch(saga_env.client, batch.id)).state.settings.concurrency == 4
 
 
 async def test_a_cancelled_batch_waits_for_rollbacks_and_can_be_resumed(saga_env: DemoEnv) -> None:
@@ -335,44 +330,15 @@ async def test_a_cancelled_batch_waits_for_rollbacks_and_can_be_resumed(saga_env
     assert status.states == {SagaState.COMMITTED: 3}
 
 
-async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_env: DemoEnv) -> None:
-    before = MAX_LINES - 3
-    batch = new_batch(saga_env, orders(3, declined=(2,)))
-    stored, pages = split_into_pages(batch.id, batch.lines)
-    await store_pages(saga_env.client, pages, task_queue=saga_env.task_queue)
-    # The pages of the first lines are not needed again.
-    refs = (
-        BatchPageRef(workflow_id="page/removed", first=0),
-        BatchPageRef(workflow_id=stored.pages[0].workflow_id, first=before),
-    )
-    ended = EndedAttempts([*range(before)], [1] * before, [TurnOutcome.COMMITTED] * before)
-    state = BatchState(
-        batch=BatchRef(id=batch.id, lines=MAX_LINES, pages=refs),
-        settings=batch.settings.model_copy(update={"lines_per_run": 1, "concurrency": 1}),
-        next=before,
-        ended=ended,
-    )
-    end = await saga_env.client.execute_workflow(
-        BatchWorkflow.run, state, id=f"{BATCH}{batch.id}", task_queue=saga_env.task_queue
-    )
+async def test_lines_of_a_large_batch_run_over_several_runs(saga_env: DemoEnv, full: bool) -> None:
+    lines = orders(MAX_LINES if full else 6_000, declined=(2,))
+    batch = new_batch(saga_env, lines, lines_per_run=1, concurrency=1, limit=3)
+    await batch.start()
 
-    assert status_of(end).states == {TurnOutcome.COMMITTED: MAX_LINES - 1, TurnOutcome.COMPENSATED: 1}
-    assert Counter(one.place for one in end.ended) == Counter(range(MAX_LINES))
+    status, _ = await batch.watch_to_end()
+
+    assert (status.lines, status.states) == (len(lines), {TurnOutcome.COMMITTED: 2, TurnOutcome.COMPENSATED: 1})
     assert (await saga_env.world.operations()).count("payments.capture") == 2
-
-
-async def test_a_batch_has_a_limited_number_of_attempts(saga_env: DemoEnv) -> None:
-    batch = new_batch(saga_env, orders(1))
-    ended = EndedAttempts([0] * MAX_ATTEMPTS, [*range(1, MAX_ATTEMPTS + 1)], [TurnOutcome.COMPENSATED] * MAX_ATTEMPTS)
-    ref, pages = split_into_pages(batch.id, batch.lines)
-    await store_pages(saga_env.client, pages, task_queue=saga_env.task_queue)
-    state = BatchState(batch=ref, settings=batch.settings, next=1, ended=ended)
-    await saga_env.client.execute_workflow(
-        BatchWorkflow.run, state, id=f"{BATCH}{batch.id}", task_queue=saga_env.task_queue
-    )
-
-    with pytest.raises(BatchConflict, match="would have 300,001 attempts at its lines, but the limit is 300,000"):
-        await batch.resume(retry=True)
 
 
 async def test_an_unknown_batch_is_reported(saga_env: DemoEnv) -> None:
@@ -382,7 +348,7 @@ async def test_an_unknown_batch_is_reported(saga_env: DemoEnv) -> None:
         await batches.cancel(saga_env.client, "nobody", "why not")
 
 
-@pytest.mark.parametrize("name", ["recover", "residuals", "batch", "page"])
+@pytest.mark.parametrize("name", ["recover", "residuals", "batch"])
 def test_a_batch_can_not_have_a_reserved_id(name: str) -> None:
     with pytest.raises(BatchConflict, match="is reserved"):
         batches.check_batch_id(name)

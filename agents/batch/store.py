@@ -1,0 +1,247 @@
+"""Reads and writes a batch's rows: a job with its ``BatchState``, and an item for each line.
+
+Writers are optimistic, because the database's write lock also holds up the audit log. They read, decide and encrypt
+without that lock. The write is refused if a command, or a change of the same lines, has come in between.
+"""
+
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial, wraps
+from typing import Any, ParamSpec, Self, TypeVar
+
+from sqlalchemy import ColumnElement, Connection, Row, insert, select, true, union, update
+from temporalio.client import Client
+
+from countermand.agents.batch.state import CANCELLED, BatchItem, BatchState, ItemChange
+from countermand.saga.audit.database import JobItemRow, JobRow
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.records import jobs
+from countermand.saga.records.encryption import seal_all, unseal_all
+from countermand.saga.records.shared_database import database_of
+from countermand.saga.records.statements import microseconds
+from countermand.saga.storage.envelope import StorageLocation
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+ALL = true()
+MAY_BE_OUTDATED = JobItemRow.may_be_outdated == true()
+IS_RUNNING = JobItemRow.state == jobs.RUNNING
+HAS_STARTED = JobItemRow.saga.is_not(None)
+
+_INSERTED_AT_ONCE = 2_000
+
+
+class BatchNotFound(CountermandError):
+    """The database does not have the batch; its file can start it."""
+
+    def __init__(self, batch_id: str) -> None:
+        super().__init__(f"batch {batch_id!r} is unknown, or its lines are no longer stored: run its file")
+
+
+class _WriteConflict(Exception):
+    """A write was refused, because what its caller has read is out of date."""
+
+
+def retried_on_conflict(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Repeat a function that reads and saves a batch, until no other writer has come in between."""
+
+    @wraps(function)
+    async def retrying(*args: P.args, **kwargs: P.kwargs) -> T:
+        while True:
+            with suppress(_WriteConflict):
+                return await function(*args, **kwargs)
+
+    return retrying
+
+
+def _no_command(state: BatchState) -> BatchState:
+    return state
+
+
+def no_check(_connection: Connection) -> None:
+    """Accept any write."""
+
+
+@dataclass(frozen=True)
+class StoredBatch:
+    """A batch as it was read.
+
+    Attributes:
+        client: Has the database and the keys.
+        key: The id of its job's row.
+        version: That of its job's row; 0 if it has none yet.
+        state: Its settings and totals.
+        items: The lines that the reader has asked for, in their order.
+        outdated: Those of them whose sagas may be ahead of their rows.
+    """
+
+    client: Client
+    key: int
+    version: int
+    state: BatchState
+    items: Sequence[BatchItem] = ()
+    outdated: Sequence[BatchItem] = ()
+
+    @classmethod
+    def new(cls, client: Client, state: BatchState) -> Self:
+        """A batch that ``save`` will create."""
+        return cls(client, key=secrets.randbits(63), version=0, state=state)
+
+    def changes(self, items: Iterable[BatchItem]) -> list[ItemChange]:
+        """Pair the items that are new or changed with what was read."""
+        before = {item.place: item for item in self.items}
+        return [ItemChange(before.get(item.place), item) for item in items if item != before.get(item.place)]
+
+    async def next_queued(self, count: int, ended: Collection[int]) -> list[BatchItem]:
+        """Read the lines that are to start next, now that those at the places ``ended`` no longer run."""
+        rows = await database_of(self.client).read(partial(jobs.next_items, self.key, count, ended))
+        return await self.unseal_items(rows)
+
+    async def unseal_items(self, rows: Iterable[jobs.StoredItem]) -> list[BatchItem]:
+        """Decrypt rows of this batch."""
+        return await unseal_all(self.client, {self._location_of(row.place): row.body for row in rows}, BatchItem)
+
+    async def save(
+        self,
+        changes: Sequence[ItemChange] = (),
+        command: Callable[[BatchState], BatchState] = _no_command,
+        check: Callable[[Connection], None] = no_check,
+    ) -> BatchState:
+        """Change the batch atomically, and return its new state. Callers need ``retried_on_conflict``.
+
+        Args:
+            changes: The lines to write.
+            command: Changes the state, after its totals were updated. Without one, any concurrent write is a conflict.
+            check: Runs last in the transaction, and may raise to undo it.
+        """
+        if not self.version:
+            state = command(self.state.after(changes))
+            await self._create(state, changes, check)
+            return state
+
+        rows = await self._item_rows(changes)
+        places = {change.new.place for change in changes}
+
+        def swap(version: int, job: jobs.Columns, connection: Connection) -> bool:
+            if places & jobs.places_written_since(self.key, self.version, connection):
+                raise _WriteConflict
+            if not connection.execute(update(JobRow).filter_by(id=self.key, version=version), job).rowcount:
+                return False
+            jobs.replace_items(self.key, rows, version + 1, connection)
+            check(connection)
+            return True
+
+        # Other lines end all the time. That only changes the totals, so a slow command need not begin again.
+        latest = self
+        while (latest.key, latest.state.commands) == (self.key, self.state.commands):
+            state = command(latest.state.after(changes))
+            job = await self._job_row(state, latest.version + 1)
+            if await database_of(self.client).write(partial(swap, latest.version, job)):
+                return state
+            if command is _no_command:
+                break
+            latest = await load_batch(self.client, state.id)
+        raise _WriteConflict
+
+    async def _create(
+        self, state: BatchState, changes: Sequence[ItemChange], check: Callable[[Connection], None]
+    ) -> None:
+        """Insert the lines in short transactions. Nobody finds the batch until the last one gives it its name."""
+        database = database_of(self.client)
+        namespace = self.client.namespace
+        job = {"id": self.key, "namespace": namespace, **await self._job_row(state, 1)}
+        await database.write(lambda connection: connection.execute(insert(JobRow), job))
+
+        def publish(connection: Connection) -> None:
+            if jobs.find_job(namespace, state.id, connection):
+                raise _WriteConflict
+            connection.execute(update(JobRow).filter_by(id=self.key).values(name=state.id))
+            jobs.replace_items(self.key, (), 1, connection)
+            check(connection)
+
+        try:
+            for first in range(0, len(changes), _INSERTED_AT_ONCE):
+                rows = await self._item_rows(changes[first : first + _INSERTED_AT_ONCE])
+                await database.write(partial(jobs.insert_items, rows, 1))
+            await database.write(publish)
+        finally:
+            # If this process dies, the unnamed job expires or is erased like any other.
+            await database.write(partial(jobs.remove_jobs, select(JobRow.id).filter_by(id=self.key, name=None)))
+
+    async def _job_row(self, state: BatchState, version: int) -> jobs.Columns:
+        owner = state.settings.principal
+        location = _location_of_state(self.client, state.id, self.key, owner.tenant, owner.user)
+        (body,) = await seal_all(self.client, {location: state})
+        return {
+            "tenant": owner.tenant,
+            "account": owner.user,
+            "version": version,
+            "updated": microseconds(datetime.now(UTC)),
+            "is_cancelled": state.paused.startswith(CANCELLED),
+            "body": body,
+        }
+
+    async def _item_rows(self, changes: Sequence[ItemChange]) -> list[jobs.Columns]:
+        items = {self._location_of(item.place): item for _, item in changes}
+        bodies = await seal_all(self.client, items)
+        return [*map(self._item_row, items.values(), bodies)]
+
+    def _item_row(self, item: BatchItem, body: bytes) -> jobs.Columns:
+        return {
+            "job": self.key,
+            "place": item.place,
+            "state": item.state,
+            "account": item.line.user or "",
+            "request": item.request,
+            "saga": item.saga if item.attempt else None,
+            "saga_state": item.saga_state,
+            "may_be_outdated": item.is_running,
+            "body": body,
+        }
+
+    def _location_of(self, place: int) -> StorageLocation:
+        return StorageLocation("", "line of a batch", (self.key, place))
+
+
+def _location_of_state(client: Client, batch_id: str, key: int, tenant: str, user: str | None) -> StorageLocation:
+    return StorageLocation(tenant, "batch", (client.namespace, batch_id, key, user))
+
+
+async def load_batch(
+    client: Client, batch_id: str, *lines: ColumnElement[bool], limit: int | None = None
+) -> StoredBatch:
+    """Read a batch, with the lines that meet any of some conditions.
+
+    Raises:
+        BatchNotFound: There is none.
+        AuditError: The database is unavailable, or a row was edited.
+    """
+
+    def read(connection: Connection) -> tuple[Row[Any], list[jobs.StoredItem]]:
+        job = jobs.find_job(client.namespace, batch_id, connection)
+        if job is None:
+            raise BatchNotFound(batch_id)
+        if not lines:
+            return job, []
+        # With OR or ORDER BY, SQLite would scan all lines of the batch.
+        of_job = select(*jobs.STORED_ITEM).filter_by(job=job.id)
+        return job, sorted(connection.execute(union(*map(of_job.where, lines)).limit(limit)))
+
+    job, rows = await database_of(client).read(read)
+    location = _location_of_state(client, batch_id, job.id, job.tenant, job.account)
+    (state,) = await unseal_all(client, {location: job.body}, BatchState)
+    batch = StoredBatch(client, job.id, job.version, state)
+    items = await batch.unseal_items(rows)
+    outdated = [item for item, row in zip(items, rows, strict=True) if row.may_be_outdated]
+    return replace(batch, items=items, outdated=outdated)
+
+
+async def list_batches(client: Client, condition: ColumnElement[bool] = ALL, *, limit: int | None = None) -> list[str]:
+    """Return the ids of the batches that meet a condition, the most recently changed first."""
+    named = select(JobRow.name).filter_by(namespace=client.namespace).where(JobRow.name.is_not(None), condition)
+    query = named.order_by(JobRow.updated.desc()).limit(limit)
+    return await database_of(client).read(lambda connection: [*map(str, connection.scalars(query))])

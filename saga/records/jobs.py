@@ -1,0 +1,147 @@
+"""The SQL of jobs, such as batches, and of their items. The tables are in ``saga/audit/database.py``.
+
+A row's envelope has all its data, and the other columns only serve queries. Each write raises its job's version, and
+stamps its items with that version. So a writer can detect a concurrent change, and a reader can ask for what is new.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, TypeAlias
+
+from sqlalchemy import ColumnElement, Connection, Row, Select, bindparam, delete, exists, insert, select, update
+from sqlalchemy.orm import aliased
+from temporalio.client import Client
+
+from countermand.saga.audit.database import JobItemRow, JobRow, RecordRow
+from countermand.saga.model.access import Ownership, Scope
+from countermand.saga.model.errors import NoDatabase
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Principal
+from countermand.saga.records.shared_database import database_of
+
+QUEUED = "queued"
+RUNNING = "running"
+
+Columns = Mapping[str, object]
+
+STORED_ITEM = (JobItemRow.place, JobItemRow.account, JobItemRow.may_be_outdated, JobItemRow.body)
+StoredItem: TypeAlias = "Row[int, str, bool, bytes]"
+
+_RECORD_DIFFERS = exists().where(RecordRow.saga == JobItemRow.saga, RecordRow.state != JobItemRow.saga_state)
+_MARK_OUTDATED = update(JobItemRow).where(_RECORD_DIFFERS).values(may_be_outdated=True)
+
+# These are built once: they run for each item, and building a statement takes as long as running it.
+_MARK_BY_SAGA = _MARK_OUTDATED.where(JobItemRow.saga.in_(bindparam("sagas", expanding=True)))
+_MARK_BY_VERSION = _MARK_OUTDATED.filter_by(job=bindparam("of_job"), version=bindparam("of_version"))
+_DELETE_ITEM = delete(JobItemRow).filter_by(job=bindparam("job"), place=bindparam("place"))
+_FIND_JOB = select(JobRow).filter_by(namespace=bindparam("namespace"), name=bindparam("name"))
+_RUNNING_USERS = select(JobItemRow.place, JobItemRow.account).filter_by(job=bindparam("job"), state=RUNNING)
+_NEXT_ITEM = (
+    select(*STORED_ITEM)
+    .filter_by(job=bindparam("job"), state=QUEUED)
+    .where(JobItemRow.place > bindparam("after"), JobItemRow.account.not_in(bindparam("busy", expanding=True)))
+    .order_by(JobItemRow.place)
+    .limit(1)
+)
+
+
+def find_job(namespace: str, name: str, connection: Connection) -> Row[Any] | None:
+    """Return a job's row, if there is one."""
+    return connection.execute(_FIND_JOB, {"namespace": namespace, "name": name}).first()
+
+
+async def ownership_of_batch(client: Client, batch: str) -> Ownership | None:
+    """Who has started a batch; None if there is no such batch."""
+    try:
+        job = await database_of(client).read(lambda connection: find_job(client.namespace, batch, connection))
+    except NoDatabase:
+        return None
+    return Ownership.of(Principal(user=job.account, tenant=job.tenant)) if job else None
+
+
+def is_owned_by(scope: Scope) -> ColumnElement[bool]:
+    """Build the condition for a user's jobs, or a whole tenant's."""
+    in_tenant = JobRow.tenant == scope.tenant
+    return in_tenant & (JobRow.account == scope.user) if isinstance(scope, Principal) else in_tenant
+
+
+def has_item_for(user: Principal) -> ColumnElement[bool]:
+    """Build the condition for the jobs with an item that names a user."""
+    return (JobRow.tenant == user.tenant) & exists().where(JobItemRow.job == JobRow.id, JobItemRow.account == user.user)
+
+
+def expired_jobs(cutoff: int) -> Select[int]:
+    """Build the query for the jobs that were last written before a time, and have no running item."""
+    is_running = exists().where(JobItemRow.job == JobRow.id, JobItemRow.state == RUNNING)
+    return select(JobRow.id).where(JobRow.updated < cutoff, ~is_running)
+
+
+def remove_jobs(jobs: Select[int], connection: Connection) -> None:
+    """Delete the jobs whose ids a query selects, with their items."""
+    ids = connection.scalars(jobs).all()
+    connection.execute(delete(JobItemRow).where(JobItemRow.job.in_(ids)))
+    connection.execute(delete(JobRow).where(JobRow.id.in_(ids)))
+
+
+def insert_items(items: Sequence[Columns], version: int, connection: Connection) -> None:
+    """Add at least one item to a job."""
+    connection.execute(insert(JobItemRow).values(version=version), items)
+
+
+def replace_items(job: int, items: Sequence[Columns], version: int, connection: Connection) -> None:
+    """Write the items of a job's new version."""
+    if items:
+        connection.execute(_DELETE_ITEM, items)
+        insert_items(items, version, connection)
+    # A saga may have closed again since the writer has looked at it.
+    connection.execute(_MARK_BY_VERSION, {"of_job": job, "of_version": version})
+
+
+def mark_outdated(sagas: Collection[str], connection: Connection) -> None:
+    """Mark the items that these sagas' new records contradict, so that a job's status need not compare all items."""
+    connection.execute(_MARK_BY_SAGA, {"sagas": [*sagas]})
+
+
+def places_written_since(job: int, version: int, connection: Connection) -> set[int]:
+    """Return the places of the items that were written after a version of their job."""
+    return set(connection.scalars(select(JobItemRow.place).filter_by(job=job).where(JobItemRow.version > version)))
+
+
+def next_items(job: int, count: int, ended: Collection[int], connection: Connection) -> list[StoredItem]:
+    """Return the first queued items, such that no user would have two running.
+
+    ``ended`` has the places of the items that no longer run, although their rows say so.
+    """
+    busy = {user for place, user in connection.execute(_RUNNING_USERS, {"job": job}) if place not in ended}
+    items: list[StoredItem] = []
+    place = -1
+    for _ in range(count):
+        row = connection.execute(_NEXT_ITEM, {"job": job, "after": place, "busy": [*busy - {""}]}).first()
+        if row is None:
+            break
+        place = row.place
+        busy.add(row.account)
+        items.append(row)
+    return items
+
+
+def repeated_items(job: int, first_place: int, executed: Collection[str]) -> Select[Any, str]:
+    """Build the query for a job's items whose requests another job of its tenant has executed, or may yet.
+
+    It selects the other job's name, and the request. ``executed`` has the states in which an item may have effects.
+    """
+    own_item = aliased(JobItemRow)
+    own_job = aliased(JobRow)
+    requests = select(own_item.request).where(own_item.job == job, own_item.place >= first_place)
+    is_undone = (RecordRow.saga == JobItemRow.saga) & (RecordRow.state == SagaState.COMPENSATED)
+    has_effect = JobItemRow.state.in_([RUNNING, *executed]) & RecordRow.id.is_(None)
+    # A job that is only paused is likely to be resumed.
+    will_run = (JobItemRow.state == QUEUED) & ~JobRow.is_cancelled
+    return (
+        select(JobRow.name, JobItemRow.request)
+        # Without the sum, SQLite would scan each job's items, and not look up the requests.
+        .join(JobItemRow, JobItemRow.job + 0 == JobRow.id)
+        .join(own_job, (own_job.namespace == JobRow.namespace) & (own_job.tenant == JobRow.tenant))
+        .outerjoin(RecordRow, is_undone)
+        .where(own_job.id == job, JobRow.name != own_job.name, JobItemRow.job != job)
+        .where(JobItemRow.request.in_(requests), has_effect | will_run)
+    )
