@@ -52,6 +52,7 @@ from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.errors import AuditError, IdempotencyError
 from countermand.saga.model.ids import BATCH, BATCH_QUEUE, RESERVED
 from countermand.saga.model.types import Principal
+from countermand.saga.recovery.namespace_database import check_same_database
 from countermand.saga.recovery.stuck import StuckCause, why_stuck
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -139,6 +140,7 @@ async def start(
         LinesAlreadyExecuted: Corrected lines already had their effects.
         DuplicateLines: Another batch has one of the new lines.
     """
+    await check_same_database(client)
     if await ownership_of_session(client, batch_id):
         # The sagas of both are found by this name.
         raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")

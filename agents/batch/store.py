@@ -140,7 +140,8 @@ class StoredBatch:
         while (latest.key, latest.state.commands) == (self.key, self.state.commands):
             state = command(latest.state.after(changes))
             job = await self._job_row(state, latest.version + 1)
-            if await database_of(self.client).write(partial(swap, latest.version, job)):
+            # An item and its saga's record that were written at once would miss each other: see ``mark_outdated``.
+            if await database_of(self.client).write_between_appends(partial(swap, latest.version, job)):
                 return state
             if command is _no_command:
                 break
@@ -167,7 +168,7 @@ class StoredBatch:
             for first in range(0, len(changes), _INSERTED_AT_ONCE):
                 rows = await self._item_rows(changes[first : first + _INSERTED_AT_ONCE])
                 await database.write(partial(jobs.insert_items, rows, 1))
-            await database.write(publish)
+            await database.write_between_appends(publish)
         finally:
             # If this process dies, the unnamed job expires or is erased like any other.
             await database.write(partial(jobs.remove_jobs, select(JobRow.id).filter_by(id=self.key, name=None)))

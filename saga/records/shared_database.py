@@ -66,6 +66,10 @@ class SharedDatabase(Interceptor):
         """Run a function while no other ``write`` of the namespace runs. It may commit after a cancellation."""
         return await asyncio.wrap_future(self._writer.submit(self._write, change))
 
+    async def write_between_appends(self, change: Callable[[Connection], T]) -> T:
+        """Like ``write``, but no saga's record is written meanwhile either. This holds up the audit log."""
+        return await asyncio.wrap_future(self._writer.submit(self._write, change, exclusive=True))
+
     async def epoch(self) -> str:
         """A random id of the namespace's rows in this database, which lasts until a restore is declared."""
         return await self.write(self._lock_namespace)
@@ -85,8 +89,8 @@ class SharedDatabase(Interceptor):
                 self.watermarks.check(connection)
             return query(connection)
 
-    def _write(self, change: Callable[[Connection], T]) -> T:
-        with writing(self.engine(), exclusive=False) as connection:
+    def _write(self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
+        with writing(self.engine(), exclusive=exclusive) as connection:
             count = self._begin_write(connection)
             result = change(connection)
         if self.watermarks:
