@@ -23,7 +23,7 @@ from sqlalchemy import Connection
 from countermand.agents.batch.batch_file import MAX_LINES, InvalidBatchLine
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.snapshot import with_lost_attempts
-from countermand.agents.batch.state import BatchItem
+from countermand.agents.batch.state import CANCELLED, BatchItem
 from countermand.agents.batch.store import StoredBatch
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.errors import CountermandError
@@ -109,7 +109,9 @@ def _with_line(item: BatchItem, line: BatchLine) -> BatchItem:
         # It was just added. For a large file, the copy would take seconds.
         return item
     amended = item.model_copy(update={"line": line, "request": line.request_digest, "is_omitted": False})
-    is_corrected = (item.request, item.line.content) != (amended.request, line.content)
+    # The digest stands for the request, which may have been erased.
+    before = (item.request, item.line.model, item.line.max_attempts)
+    is_corrected = before != (amended.request, line.model, line.max_attempts)
     return amended.requeued() if is_corrected else amended
 
 
@@ -149,8 +151,9 @@ async def duplicate_check(batch: StoredBatch, items: Sequence[BatchItem], tenant
     would execute all the other lines a second time. The check belongs in the transaction that adds the lines, so that
     of two batches that start at once, the second finds the first.
     """
-    first_added = len(batch.items)
-    added = {item.request: item.line for item in items[first_added:]}
+    # A cancelled batch has not kept others from running its lines, so those count as added again.
+    first_added = 0 if batch.state.paused.startswith(CANCELLED) else len(batch.items)
+    added = {item.request: item.line for item in items[first_added:] if item.state == jobs.QUEUED}
     # Records also cover the batches whose rows were erased, or lost in a restore.
     sagas = await records_of(batch.client).with_effects_for([*added], tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]

@@ -160,9 +160,9 @@ async def start(
             f"batch {batch_id!r} is running with other lines: pause it first ('countermand batch pause {batch_id}')"
         )
 
+    items = [item.retried_after(retry) for item in items]
     check = await duplicate_check(batch, items, settings.principal.tenant) if refuse_duplicates else no_check
-    changes = batch.changes(item.retried_after(retry) for item in items)
-    state = await batch.save(changes, lambda state: state.resumed(settings, task_queue), check)
+    state = await batch.save(batch.changes(items), lambda state: state.resumed(settings, task_queue), check)
     await cancel_sagas(client, items)
     if (task_queue, settings.principal) != (batch.state.task_queue, batch.state.settings.principal):
         # A running workflow can change neither, and its old queue may have no worker.
@@ -187,6 +187,7 @@ async def resume(
         BatchNotFound: There is none.
         BatchConflict: A restore has stopped it.
     """
+    await check_same_database(client)
     known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry))
     await _run_unless_restored(known.stored)
     settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
@@ -203,7 +204,7 @@ async def _run_unless_restored(batch: StoredBatch) -> WorkflowExecution | None:
     if batch.state.is_restored or await was_stopped(batch.client, run):
         raise BatchConflict(
             f"batch {batch.state.id!r} was unfinished when a backup was restored, so any of its lines may have run: "
-            "find them with 'countermand saga reconcile', and run the others as another --batch"
+            "find them with 'countermand saga reconcile', cancel this batch, and run the others as another --batch"
         )
     return run
 
@@ -231,6 +232,7 @@ async def _wake(client: Client, state: BatchState) -> None:
 @retried_on_conflict
 async def pause(client: Client, batch_id: str, reason: str = "by an operator") -> None:
     """Start no more lines; running lines continue. An unknown batch is ignored."""
+    await check_same_database(client)
     with suppress(BatchNotFound):
         batch = await load_batch(client, batch_id)
         await batch.save(command=lambda state: state.interrupted(reason))
@@ -334,7 +336,7 @@ async def _watch_workflow(
             if run is None or run.status is not WorkflowExecutionStatus.RUNNING:
                 return
             batch = await load_batch(client, batch_id, _written_since(version))
-            if batch.state.is_interrupted:
+            if batch.state.is_interrupted or not batch.state.has_work:
                 return
             yield batch, await handle.query(BatchWorkflow.waits, rpc_timeout=QUERY_TIMEOUT)
             version = batch.version

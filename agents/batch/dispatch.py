@@ -90,6 +90,9 @@ async def dispatch_lines(request: DispatchRequest) -> Dispatch:
     takes_over = any(item.saga not in request.ended for item in batch.items)
 
     slots = min(batch.state.after(ended).free_slots(request.waiting), _LINES_AT_ONCE - len(lines))
+    if any(change.new.is_requeued for change in ended):
+        # Its row is not queued yet, so a later line of its user would pass it.
+        slots = 0
     queued = await batch.next_queued(slots, {change.new.place for change in ended})
     started = [ItemChange(item, item.started(batch.state.generation)) for item in queued]
     if changes := ended + started:

@@ -54,5 +54,8 @@ async def erase_batches(client: Client, user: Principal) -> int:
         await batch.stored.save(batch.stored.changes(erased))
 
     owned = await list_batches(client, jobs.is_owned_by(user))
-    await database_of(client).write(partial(jobs.remove_jobs, select(JobRow.id).where(jobs.is_owned_by(user))))
+    # A client that died while it stored a batch has left a job without a name.
+    is_erased = jobs.is_owned_by(user) | (JobRow.name.is_(None) & jobs.has_item_for(user))
+    erased_jobs = select(JobRow.id).filter_by(namespace=client.namespace).where(is_erased)
+    await database_of(client).write(partial(jobs.remove_jobs, erased_jobs))
     return len(owned)

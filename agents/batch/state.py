@@ -169,7 +169,7 @@ class BatchItem(FrozenModel):
 
     def erased(self) -> Self:
         """The line without its content. It keeps its outcomes, so that its file does not run it again."""
-        line = BatchLine(number=self.line.number, id=self.line.id, text="")
+        line = BatchLine(**self.line.model_dump(include={"number", "id", "model", "max_attempts"}), text="")
         return self.omitted().model_copy(update={"line": line})
 
 

@@ -123,29 +123,28 @@ class StoredBatch:
             await self._create(state, changes, check)
             return state
 
-        rows = await self._item_rows(changes)
-        places = {change.new.place for change in changes}
+        rows = dict(zip((change.new.place for change in changes), await self._item_rows(changes), strict=True))
 
-        def swap(version: int, job: jobs.Columns, connection: Connection) -> bool:
-            if places & jobs.places_written_since(self.key, self.version, connection):
-                raise _WriteConflict
+        def swap(version: int, job: jobs.Columns, items: Sequence[jobs.Columns], connection: Connection) -> bool:
             if not connection.execute(update(JobRow).filter_by(id=self.key, version=version), job).rowcount:
                 return False
-            jobs.replace_items(self.key, rows, version + 1, connection)
+            jobs.replace_items(self.key, items, version + 1, connection)
             check(connection)
             return True
 
-        # Other lines end all the time. That only changes the totals, so a slow command need not begin again.
+        # Lines end all the time, so a slow command that began again each time would never finish.
         latest = self
         while (latest.key, latest.state.commands) == (self.key, self.state.commands):
             state = command(latest.state.after(changes))
             job = await self._job_row(state, latest.version + 1)
+            items = [rows[change.new.place] for change in changes]
             # An item and its saga's record that were written at once would miss each other: see ``mark_outdated``.
-            if await database_of(self.client).write_between_appends(partial(swap, latest.version, job)):
+            if await database_of(self.client).write_between_appends(partial(swap, latest.version, job, items)):
                 return state
             if command is _no_command:
                 break
-            latest = await load_batch(self.client, state.id)
+            latest = await load_batch(self.client, state.id, JobItemRow.version > latest.version)
+            changes = _not_yet_made(changes, latest.items)
         raise _WriteConflict
 
     async def _create(
@@ -206,6 +205,21 @@ class StoredBatch:
 
     def _location_of(self, place: int) -> StorageLocation:
         return StorageLocation("", "line of a batch", (self.key, place))
+
+
+def _not_yet_made(changes: Sequence[ItemChange], written: Sequence[BatchItem]) -> list[ItemChange]:
+    """Leave out the changes that another writer has made too, as when both have seen a line end.
+
+    Raises ``_WriteConflict`` if that writer has changed one of the lines in another way.
+    """
+    remaining = {change.new.place: change for change in changes}
+    for item in written:
+        if change := remaining.pop(item.place, None):
+            # A client that lacks the application's tools sees the same outcome without its money.
+            own = change.new.model_copy(update={"outcomes": item.outcomes})
+            if (own, change.new.state) != (item, item.state):
+                raise _WriteConflict
+    return [*remaining.values()]
 
 
 def _location_of_state(client: Client, batch_id: str, key: int, tenant: str, user: str | None) -> StorageLocation:

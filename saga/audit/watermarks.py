@@ -9,7 +9,7 @@ identifies a log, also after it was restored on another server. An empty log has
 machine has signed a head at that address, and otherwise it is new.
 
 A lock is taken long before its saga appends to the log. So the rows that sagas share have a watermark of their own,
-``<namespace>.writes`` (``saga/records/shared_database.py``).
+``<epoch>.writes`` (``saga/records/shared_database.py``).
 """
 
 import uuid
@@ -51,11 +51,10 @@ class LogId(NamedTuple):
 
 
 class WriteCount(FrozenModel):
-    """How often a machine has changed a namespace's shared rows. ``writer`` is the machine's random id."""
+    """How often a machine has changed a namespace's shared rows in one epoch. ``writer`` is its random id."""
 
     writer: str
     writes: int = 0
-    epoch: str = ""
     time: datetime = Field(default_factory=lambda: datetime.now(UTC))
 
 
@@ -81,14 +80,14 @@ class WatermarkStore:
         """Keep a head that the log has committed."""
         self._write(f"{log.first_leaf}.{log.address}.json", canonical_json(head))
 
-    def keep_write_count(self, namespace: str, count: WriteCount) -> None:
+    def keep_write_count(self, epoch: str, count: WriteCount) -> None:
         """Keep a count that the database has committed."""
-        self._write(_file_of_count(namespace), count.model_dump_json().encode())
+        self._write(_file_of_count(epoch), count.model_dump_json().encode())
 
-    def last_write_count(self, namespace: str) -> WriteCount:
+    def last_write_count(self, epoch: str) -> WriteCount:
         """The count that was kept last, or that of a new machine."""
         try:
-            return WriteCount.model_validate_json((self._folder / _file_of_count(namespace)).read_bytes())
+            return WriteCount.model_validate_json((self._folder / _file_of_count(epoch)).read_bytes())
         except (FileNotFoundError, ValidationError):
             # A power failure may leave an empty file.
             return WriteCount(writer=uuid.uuid4().hex)
@@ -133,5 +132,5 @@ class WatermarkStore:
         return watermarks
 
 
-def _file_of_count(namespace: str) -> str:
-    return f"{sha256(namespace.encode())[:16]}.writes"
+def _file_of_count(epoch: str) -> str:
+    return f"{sha256(epoch.encode())[:16]}.writes"

@@ -71,7 +71,9 @@ def has_item_for(user: Principal) -> ColumnElement[bool]:
 
 def expired_jobs(cutoff: int) -> Select[int]:
     """Build the query for the jobs that were last written before a time, and have no running item."""
-    is_running = exists().where(JobItemRow.job == JobRow.id, JobItemRow.state == RUNNING)
+    # Without a workflow, nothing updates the row of an item that has ended.
+    has_ended = exists().where(RecordRow.saga == JobItemRow.saga)
+    is_running = exists().where(JobItemRow.job == JobRow.id, JobItemRow.state == RUNNING, ~has_ended)
     return select(JobRow.id).where(JobRow.updated < cutoff, ~is_running)
 
 
@@ -101,11 +103,6 @@ def mark_outdated(sagas: Collection[str], connection: Connection) -> None:
     connection.execute(_MARK_BY_SAGA, {"sagas": [*sagas]})
 
 
-def places_written_since(job: int, version: int, connection: Connection) -> set[int]:
-    """Return the places of the items that were written after a version of their job."""
-    return set(connection.scalars(select(JobItemRow.place).filter_by(job=job).where(JobItemRow.version > version)))
-
-
 def next_items(job: int, count: int, ended: Collection[int], connection: Connection) -> list[StoredItem]:
     """Return the first queued items, such that no user would have two running.
 
@@ -125,13 +122,15 @@ def next_items(job: int, count: int, ended: Collection[int], connection: Connect
 
 
 def repeated_items(job: int, first_place: int, executed: Collection[str]) -> Select[Any, str]:
-    """Build the query for a job's items whose requests another job of its tenant has executed, or may yet.
+    """Build the query for a job's queued items whose requests another job of its tenant has executed, or may yet.
 
     It selects the other job's name, and the request. ``executed`` has the states in which an item may have effects.
     """
     own_item = aliased(JobItemRow)
     own_job = aliased(JobRow)
-    requests = select(own_item.request).where(own_item.job == job, own_item.place >= first_place)
+    requests = select(own_item.request).where(
+        own_item.job == job, own_item.state == QUEUED, own_item.place >= first_place
+    )
     is_undone = (RecordRow.saga == JobItemRow.saga) & (RecordRow.state == SagaState.COMPENSATED)
     has_effect = JobItemRow.state.in_([RUNNING, *executed]) & RecordRow.id.is_(None)
     # A job that is only paused is likely to be resumed.

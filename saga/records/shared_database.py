@@ -91,27 +91,27 @@ class SharedDatabase(Interceptor):
 
     def _write(self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
         with writing(self.engine(), exclusive=exclusive) as connection:
-            count = self._begin_write(connection)
-            result = change(connection)
-        if self.watermarks:
-            self.watermarks.keep_write_count(self.namespace, count)
-        return result
-
-    def _begin_write(self, connection: Connection) -> WriteCount:
-        """Count a write, and wait for its turn. Raises ``AuditLogRewound`` if this machine's last one is lost."""
-        last = WriteCount(writer="")
-        if self.watermarks:
+            if self.watermarks is None:
+                self._lock_namespace(connection)
+                return change(connection)
             self.watermarks.check(connection)
-            last = self.watermarks.last_write_count(self.namespace)
-        writes: int = connection.execute(_COUNT_WRITE, {"writer": last.writer}).scalar_one()
-        epoch = self._lock_namespace(connection)
-        if epoch == last.epoch and writes <= last.writes:
-            raise AuditLogRewound(last.time)
-        return WriteCount(writer=last.writer, writes=writes, epoch=epoch)
+            epoch = self._lock_namespace(connection)
+            count = _count_write(self.watermarks.last_write_count(epoch), connection)
+            result = change(connection)
+        self.watermarks.keep_write_count(epoch, count)
+        return result
 
     def _lock_namespace(self, connection: Connection) -> str:
         """Lock the namespace's row, and return its epoch. On PostgreSQL, appends to the log don't wait for this."""
         return connection.execute(_LOCK_NAMESPACE, {"name": self.namespace, "new_epoch": uuid.uuid4().hex}).scalar_one()
+
+
+def _count_write(last: WriteCount, connection: Connection) -> WriteCount:
+    """Count a write of this machine. Raises ``AuditLogRewound`` if the database lacks its last one."""
+    writes: int = connection.execute(_COUNT_WRITE, {"writer": last.writer}).scalar_one()
+    if writes <= last.writes:
+        raise AuditLogRewound(last.time)
+    return WriteCount(writer=last.writer, writes=writes)
 
 
 def database_of(client: Client) -> SharedDatabase:

@@ -167,9 +167,10 @@ class SagaRecordStore(ClosedSagaStore):
 
     @override
     async def delete_expired(self) -> None:
+        # Jobs go first, since only a record may show that an item has ended.
+        await asyncio.to_thread(self._delete_expired_jobs)
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
-        await asyncio.to_thread(self._delete_expired_jobs)
 
     def _delete_expired_jobs(self) -> None:
         if engine := self._database():

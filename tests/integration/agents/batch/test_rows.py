@@ -15,6 +15,7 @@ from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
 from countermand.agents.batch.dispatch import DispatchRequest, dispatch_lines
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch, stop_restored_batches
+from countermand.agents.batch.outcomes import LineOutcome
 from countermand.agents.batch.report import read_report
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.batch.store import ALL, BatchNotFound, load_batch
@@ -23,6 +24,7 @@ from countermand.payloads.encryption import KEY_VARIABLE, new_key
 from countermand.runtime.databases import open_records
 from countermand.runtime.key_rotation import rekey
 from countermand.saga.audit.log import LOG_FILE
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import AuditError
 from countermand.settings import Settings
 from countermand.testing.servers import until
@@ -97,6 +99,31 @@ async def test_a_paused_batch_blocks_its_lines_until_it_is_cancelled(shop: Shop)
     await batches.cancel(await shop.client(), shop.batch, "the wrong file")
 
     assert await store(shop, lines_of(FILE), "renamed")
+    with pytest.raises(DuplicateLines):
+        await store(shop, lines_of(FILE))
+
+
+async def test_a_slow_command_need_not_begin_again_for_lines_that_the_workflow_has_also_seen_end(shop: Shop) -> None:
+    await store(shop, lines_of(FILE))
+    await lose_a_dispatch(shop)
+    read = await load_batch(await shop.client(), shop.batch, ALL)
+    seen = [item.ended(LineOutcome(TurnOutcome.COMMITTED)) for item in read.items if item.is_running]
+    await finish(shop)
+
+    await read.save(read.changes(seen), lambda state: state.resumed(state.settings, state.task_queue))
+
+    assert (await shop.status()).states == {TurnOutcome.COMMITTED: 3}
+
+
+async def test_a_users_line_that_was_cancelled_before_its_start_keeps_its_turn(shop: Shop) -> None:
+    await store(shop, [BatchLine(number=no, id=str(no), text=f"ok {no}", user="ada") for no in (1, 2)])
+    await lose_a_dispatch(shop)
+    await batches.cancel(await shop.client(), shop.batch, "a mistake")
+
+    await batches.resume(await shop.client(), shop.batch)
+
+    await finish(shop)
+    assert [*shop.orders.values()] == ["ok 1", "ok 2"]
 
 
 async def test_lines_of_lost_dispatches_run_once(shop: Shop) -> None:
@@ -186,10 +213,15 @@ async def test_an_edited_row_runs_no_line_again(shop: Shop) -> None:
 
 async def test_an_erased_line_of_another_users_batch_does_not_run_again(shop: Shop) -> None:
     client, ada = await shop.client(), Principal(user="ada")
-    lines = [BatchLine(number=no, id=str(no), text=f"ok {user}", user=user) for no, user in ((1, "ada"), (2, "bob"))]
+    users = ("ada", "ada", "bob")
+    lines = [BatchLine(number=no + 1, id=str(no), text=f"ok {user}", user=user) for no, user in enumerate(users)]
     await store(shop, lines)
     assert await find_unfinished_batch(client, ada) == shop.batch
     await finish(shop)
+    revoked = await shop.sagas.arevoke(
+        f"{shop.batch}/1", by="grace", reason="withdrawn", scope=TenantScope(tenant=ada.tenant)
+    )
+    await client.get_workflow_handle(f"revoke/{revoked.id}").result()
 
     await erase_batches(client, ada)
 
@@ -203,7 +235,9 @@ async def test_a_batch_expires_with_the_records(shop: Shop) -> None:
     await records.delete_expired()
     assert (await shop.status()).lines == 3
 
-    execute(shop, "UPDATE jobs SET updated = 0")
+    await finish(shop)
+    # As if no workflow had recorded the ends of its lines.
+    execute(shop, "UPDATE jobs SET updated = 0; UPDATE job_items SET state = 'running'")
     await records.delete_expired()
 
     with pytest.raises(BatchNotFound):

@@ -1,3 +1,5 @@
+# LangChain's agents are partly untyped.
+# pyright: reportUnknownVariableType=false
 """Locks and daily limits hold while their database is shared, unavailable, restored or mistaken."""
 
 import asyncio
