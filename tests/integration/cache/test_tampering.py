@@ -54,7 +54,17 @@ HARMLESS = {
     ("thread_checkpoints", "written"): "decides only when a thread expires",
     **{("thread_fences", name): "decides only which worker may write" for name in ("thread", "issuer", "number")},
 }
-TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins"}
+TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins", "jobs", "job_items"}
+
+UNSIGNED = {
+    "saga_locks",
+    "saga_hidden_effects",
+    "daily_totals",
+    "daily_reservations",
+    "countermand_namespaces",
+    "countermand_writers",
+}
+"""No receipt covers these rows, so whoever can write to the database can delete them: see docs/limits.md."""
 
 
 class Tampering(NamedTuple):
@@ -69,7 +79,7 @@ class Tampering(NamedTuple):
 def tamperings(path: Path) -> Iterator[Tampering]:
     with closing(sqlite3.connect(path)) as database:
         tables = {name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
-        for table in sorted(tables - TESTED_ELSEWHERE):
+        for table in sorted(tables - TESTED_ELSEWHERE - UNSIGNED):
             rows = database.execute(f"SELECT * FROM {table}")  # noqa: S608 - our own table
             columns = [description[0] for description in rows.description]
             first, *others = rows.fetchall()

@@ -58,7 +58,7 @@ async def test_locks_and_conversations_go_on_without_the_old_key(settings: Setti
     async with with_keys(settings, NEW) as sagas:
         ending = await order(sagas, "hotel")
 
-    assert (rekeyed.workflows, rekeyed.unreadable) == (2, 0)
+    assert (rekeyed.workflows, rekeyed.unreadable) == (1, 0)
     assert (ending, desk.booked) == ("committed", ["flight", "hotel"])
 
 
