@@ -45,10 +45,6 @@ class SharedDatabase(Interceptor):
         engine: Returns the database; called in a thread.
         watermarks: Detect a database that has lost writes.
         namespace: Set by ``database_of``.
-
-    Example::
-
-        rows = await database_of(client).read(lambda connection: connection.execute(query).all())
     """
 
     engine: Callable[[], Engine]
