@@ -146,9 +146,11 @@ async def start(
         raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")
     try:
         known = await read_snapshot(client, batch_id, ALL)
-        batch, items = known.stored, known.items
+        batch = known.stored
+        items = known.items
     except BatchNotFound:
-        batch, items = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue)), ()
+        batch = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue))
+        items = ()
     run = await _run_unless_restored(batch)
 
     # A batch without a running workflow still counts as active if another client is just about to start that.

@@ -38,7 +38,7 @@ from countermand.saga.locks.messages import (
     probe_lock_owner,
     user_digest,
 )
-from countermand.saga.locks.table import LockTable, QueueEntry, Waiter
+from countermand.saga.locks.table import LockTable, LockWaiter, QueueEntry
 from countermand.saga.model.errors import AuditError, NoDatabase
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.records.shared_database import database_of
@@ -74,7 +74,7 @@ async def _request_past_abandoned(client: Client, request: LockRequest, now: dat
             return response
         for blocker in abandoned:
             waiters = await _change_table(client, partial(LockTable.drop, abandoned=blocker, now=now))
-            await _wake(client, set(waiters) - {Waiter(request.workflow_id, request.id)})
+            await _wake(client, set(waiters) - {LockWaiter(request.workflow_id, request.id)})
 
 
 @activity.defn(name=RELEASE_LOCKS)
@@ -119,6 +119,6 @@ async def _is_abandoned(client: Client, blocker: QueueEntry, now: datetime) -> b
     return not await holds_locks(client, blocker.workflow)
 
 
-async def _wake(client: Client, waiters: Iterable[Waiter]) -> None:
+async def _wake(client: Client, waiters: Iterable[LockWaiter]) -> None:
     for waiter in waiters:
         await if_found(client.get_workflow_handle(waiter.workflow).signal(LOCK_IS_FREE, waiter.request))

@@ -32,7 +32,7 @@ _other = aliased(LockRow)
 _IS_BEHIND_OTHER = (_other.lock == LockRow.lock) & (_other.position < LockRow.position)
 
 
-class Waiter(NamedTuple):
+class LockWaiter(NamedTuple):
     """A request that has become the first in a queue, and the workflow that waits for it."""
 
     workflow: str
@@ -115,7 +115,7 @@ class LockTable:
         queues = self._queues([*map(self.digest_of, chain(*request.steps.values()))])
         self._store(request, self._join(queues, request, request.at), waits_until=None)
 
-    def release(self, release: LockRelease) -> list[Waiter]:
+    def release(self, release: LockRelease) -> list[LockWaiter]:
         """Delete the rows that a release names, and return the requests that are next."""
         released = microseconds(release.at)
         for name, until in release.hidden_until.items():
@@ -124,7 +124,7 @@ class LockTable:
         is_named = or_(LockRow.request.in_(release.keys), LockRow.step.in_(release.keys))
         return self._delete(is_named & (LockRow.requested <= released), release.at)
 
-    def drop(self, abandoned: QueueEntry, now: datetime) -> list[Waiter]:
+    def drop(self, abandoned: QueueEntry, now: datetime) -> list[LockWaiter]:
         """Delete a request that its saga has not released, unless it was granted or extended since it was read."""
         is_unchanged = (LockRow.request == abandoned.request) & (LockRow.waits_until == abandoned.waits_until)
         if abandoned.granted and abandoned.hidden_for and self.connection.scalar(select(exists().where(is_unchanged))):
@@ -160,11 +160,11 @@ class LockTable:
             self.connection.execute(insert(LockRow), [entry._asdict() for entry in added])
         self.connection.execute(update(LockRow).filter_by(request=request.id).values(waits_until=waits_until))
 
-    def _delete(self, which: ColumnElement[bool], now: datetime) -> list[Waiter]:
+    def _delete(self, which: ColumnElement[bool], now: datetime) -> list[LockWaiter]:
         """Delete some rows, and return the requests that have thereby become first in a queue."""
         freed = self.connection.scalars(delete(LockRow).where(which).returning(LockRow.lock)).all()
         rows = self.connection.execute(_MARK_FIRST, {"locks": freed, "now": microseconds(now)})
-        return sorted({Waiter(*row) for row in rows})
+        return sorted({LockWaiter(*row) for row in rows})
 
     def _waits_for_itself(self, owner: str) -> bool:
         """Whether a saga is among those that wait for it, directly or through others."""
@@ -185,11 +185,14 @@ class LockTable:
 def _new_entry(request: LockRequest, step: str, lock: str, queue: Sequence[QueueEntry], now: datetime) -> QueueEntry:
     """An entry at the end of a queue, or at the position that its saga already has there."""
     if own := next((entry for entry in queue if entry.owner == request.owner), None):
-        position, first_since = own.position, own.first_since
+        position = own.position
+        first_since = own.first_since
     elif queue:
-        position, first_since = queue[-1].position + 1, 0
+        position = queue[-1].position + 1
+        first_since = 0
     else:
-        position, first_since = 1, microseconds(now)
+        position = 1
+        first_since = microseconds(now)
     return QueueEntry(
         request=request.id,
         step=step,
