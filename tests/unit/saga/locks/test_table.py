@@ -49,6 +49,15 @@ def release(table: LockTable, *steps: str, at: datetime = NOW) -> list[str]:
     return [waiter.workflow for waiter in table.release(LockRelease(keys=steps, at=at))]
 
 
+def test_the_wait_in_its_own_process_counts_towards_the_timeout_of_a_request(table: LockTable) -> None:
+    ask(table, "1", "a")
+    late = request_of("2", "a", NOW + TIMEOUT).model_copy(update={"waited": TIMEOUT})
+
+    response, _ = table.request(late, late.at)
+
+    assert (response.state, response.left) == ("waiting", timedelta())
+
+
 @given(
     st.lists(st.tuples(st.sampled_from("1234"), st.sampled_from(["a", "b", "c", "ab", "bc"])), min_size=8, max_size=20)
 )

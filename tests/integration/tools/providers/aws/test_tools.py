@@ -1,10 +1,14 @@
 """The AWS tools against the world's AWS: nothing is launched twice, and nothing is lost sight of."""
 
+import asyncio
+from collections.abc import Awaitable
+
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import ProbeAnswer, UndoResult
+from countermand.testing.servers import until
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -123,22 +127,34 @@ async def test_a_record_that_was_changed_since_is_left_and_reported(world: World
     assert [one for one in await world.active_effects() if one.kind == "record"] == []
 
 
+async def assert_polls(world: WorldUnderTest, operation: str, call: Awaitable[object]) -> None:
+    """Assert that a call repeats an operation, and ends only once the provider's delays are over."""
+    asked = await world.fault(operation, "slow", delay_s=0)
+    waiting = asyncio.ensure_future(call)
+
+    async def has_asked_again() -> bool:
+        return await world.fired(asked) > 1
+
+    await until(has_asked_again)
+    assert not waiting.done()
+    await world.seed(propagation_delay_s=0, provision_delay_s=0)
+    await waiting
+
+
 async def test_a_route_is_done_once_all_servers_have_it(world: WorldUnderTest) -> None:
     args = await a_route()
-    await world.seed(propagation_delay_s=0.5)
-    asked = await world.fault("route53.GetChange", "slow", delay_s=0)
-    await finish_call(route_host_name.declaration, a_call(), args)
-    assert await world.fired(asked) > 1
+    await world.seed(propagation_delay_s=3600)
+    await assert_polls(world, "route53.GetChange", finish_call(route_host_name.declaration, a_call(), args))
 
 
 async def test_a_load_balancer_is_awaited(world: WorldUnderTest) -> None:
     args = await launched()
-    await world.seed(provision_delay_s=0.5)
+    await world.seed(provision_delay_s=3600)
     balancer = await balance_instances.declaration.forward(a_call(), args)
     wanted = AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn)
-    asked = await world.fault("elbv2.DescribeLoadBalancers", "slow", delay_s=0)
-    await finish_call(await_load_balancer.declaration, a_call(), wanted)
-    assert await world.fired(asked) > 1
+    await assert_polls(
+        world, "elbv2.DescribeLoadBalancers", finish_call(await_load_balancer.declaration, a_call(), wanted)
+    )
 
 
 async def test_throttling_is_retried_later(world: WorldUnderTest) -> None:
