@@ -23,8 +23,8 @@ from sqlalchemy import Connection
 from countermand.agents.batch.batch_file import MAX_LINES, InvalidBatchLine
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.snapshot import with_lost_attempts
-from countermand.agents.batch.state import CANCELLED, BatchItem
-from countermand.agents.batch.store import StoredBatch
+from countermand.agents.batch.state import BatchItem, BatchSettings
+from countermand.agents.batch.store import StoredBatch, no_check
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted
@@ -144,32 +144,40 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
     )
 
 
-async def duplicate_check(batch: StoredBatch, items: Sequence[BatchItem], tenant: str) -> Callable[[Connection], None]:
-    """Return a check that raises ``DuplicateLines`` if another batch of the tenant has one of the added lines.
+async def duplicate_check(
+    batch: StoredBatch, items: Sequence[BatchItem], settings: BatchSettings
+) -> Callable[[Connection], None]:
+    """Return a check that raises ``DuplicateLines`` if another batch of the tenant has a line that is being queued.
 
     Say a user corrects one line, saves the file as ``orders-fixed.csv``, and runs that. This makes a new batch, which
-    would execute all the other lines a second time. The check belongs in the transaction that adds the lines, so that
+    would execute all the other lines a second time. The check belongs in the transaction that queues them, so that
     of two batches that start at once, the second finds the first.
     """
-    # A cancelled batch has not kept others from running its lines, so those count as added again.
-    first_added = 0 if batch.state.paused.startswith(CANCELLED) else len(batch.items)
-    added = {item.request: item.line for item in items[first_added:] if item.state == jobs.QUEUED}
+    if not settings.refuse_duplicates:
+        return no_check
+    # A line that was queued all along has kept other batches from running it, unless its own was cancelled.
+    stayed_queued = _queued(() if batch.state.is_cancelled else batch.items)
+    added = {request: line for request, line in _queued(items).items() if request not in stayed_queued}
     # Records also cover the batches whose rows were erased, or lost in a restore.
-    sagas = await records_of(batch.client).with_effects_for([*added], tenant)
+    sagas = await records_of(batch.client).with_effects_for([*added], settings.principal.tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]
     executed = [outcome for outcome in TurnOutcome if outcome.executed]
 
     def check(connection: Connection) -> None:
-        stored = connection.execute(jobs.repeated_items(batch.key, first_added, executed))
+        stored = connection.execute(jobs.repeated_items(batch.key, executed))
         by_batch = defaultdict[str, dict[str, BatchLine]](dict)
         for other, request in (*recorded, *stored):
-            by_batch[other][request] = added[request]
-        by_batch.pop(batch.state.id, None)
+            if request in added and other != batch.state.id:
+                by_batch[other][request] = added[request]
         if by_batch:
             other = min(by_batch)
             raise DuplicateLines(other, sorted(by_batch[other].values(), key=lambda line: line.number))
 
     return check
+
+
+def _queued(items: Sequence[BatchItem]) -> dict[str, BatchLine]:
+    return {item.request: item.line for item in items if item.state == jobs.QUEUED}
 
 
 def default_batch_id(file: str, lines: Sequence[BatchLine]) -> str:

@@ -23,7 +23,7 @@ from temporalio.client import (
 from temporalio.common import Priority, QueryRejectCondition
 from temporalio.service import RPCError
 
-from countermand.agents.batch.amendments import BatchConflict, amend, duplicate_check, is_same_file
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, amend, duplicate_check, is_same_file
 from countermand.agents.batch.dispatch import cancel_sagas
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import read_result
@@ -32,11 +32,11 @@ from countermand.agents.batch.state import CANCELLED, BatchItem, BatchSettings, 
 from countermand.agents.batch.store import (
     ALL,
     HAS_STARTED,
+    IS_QUEUED_BUT_CANCELLED,
     IS_RUNNING,
     BatchNotFound,
     StoredBatch,
     load_batch,
-    no_check,
     retried_on_conflict,
 )
 from countermand.agents.batch.workflow import WAKE, BatchWorkflow
@@ -119,7 +119,6 @@ async def start(
     *,
     task_queue: str,
     retry: Collection[TurnOutcome] = (),
-    refuse_duplicates: bool = False,
 ) -> bool:
     """Run a file as a batch; no line takes effect twice. Returns whether any line was left to run.
 
@@ -133,12 +132,11 @@ async def start(
         settings: How they are run.
         task_queue: The task queue of the batch and its sagas; see ``queue_of_batches``.
         retry: Lines with these outcomes run again even if they are unchanged.
-        refuse_duplicates: Compare the new lines with the tenant's other batches.
 
     Raises:
         BatchConflict: The batch is running with other lines, or would have too many.
         LinesAlreadyExecuted: Corrected lines already had their effects.
-        DuplicateLines: Another batch has one of the new lines.
+        DuplicateLines: Another batch has one of the lines to queue; see ``BatchSettings.refuse_duplicates``.
     """
     await check_same_database(client)
     if await ownership_of_session(client, batch_id):
@@ -163,7 +161,7 @@ async def start(
         )
 
     items = [item.retried_after(retry) for item in items]
-    check = await duplicate_check(batch, items, settings.principal.tenant) if refuse_duplicates else no_check
+    check = await duplicate_check(batch, items, settings)
     state = await batch.save(batch.changes(items), lambda state: state.resumed(settings, task_queue), check)
     await cancel_sagas(client, items)
     if (task_queue, settings.principal) != (batch.state.task_queue, batch.state.settings.principal):
@@ -187,14 +185,21 @@ async def resume(
 
     Raises:
         BatchNotFound: There is none.
-        BatchConflict: A restore has stopped it.
+        BatchConflict: A restore has stopped it, or another batch has taken one of its lines meanwhile.
     """
     await check_same_database(client)
-    known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry))
+    known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry), IS_QUEUED_BUT_CANCELLED)
     await _run_unless_restored(known.stored)
     settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
-    retried = known.stored.changes(item.retried_after(retry) for item in known.items)
-    state = await known.stored.save(retried, lambda state: state.resumed(settings, state.task_queue))
+    items = [item.retried_after(retry) for item in known.items]
+    check = await duplicate_check(known.stored, items, settings)
+    try:
+        state = await known.stored.save(
+            known.stored.changes(items), lambda state: state.resumed(settings, state.task_queue), check
+        )
+    except DuplicateLines as duplicates:
+        advice = f"run the file without them, with --batch {batch_id}; nothing was started"
+        raise BatchConflict(f"{duplicates}: {advice}") from duplicates
     await _wake(client, state)
     return state.has_work
 

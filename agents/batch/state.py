@@ -229,6 +229,7 @@ class BatchSettings(FrozenModel):
         lines_per_run: After how many lines the workflow continues as new.
         stop_after: After how many failures the batch pauses. By default, when many in a row have one reason.
         limit: How many more lines are started before the batch pauses.
+        refuse_duplicates: Whether no line is queued that another batch of the tenant has executed, or may yet.
     """
 
     graph: ServedGraph
@@ -240,6 +241,7 @@ class BatchSettings(FrozenModel):
     lines_per_run: int = Field(default=LINES_PER_RUN, ge=1)
     stop_after: FailureThreshold | None = None
     limit: int | None = Field(default=None, ge=1)
+    refuse_duplicates: bool = False
 
     @property
     def heartbeat_timeout(self) -> timedelta:
@@ -326,6 +328,11 @@ class BatchState(FrozenModel):
     def is_active(self) -> bool:
         """Whether it has work, and is not paused."""
         return self.has_work and not self.paused
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether it was paused by a cancellation."""
+        return self.paused.startswith(CANCELLED)
 
     @property
     def is_idle(self) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, Self, TypeVar
 from sqlalchemy import ColumnElement, Connection, Row, insert, select, true, union, update
 from temporalio.client import Client
 
-from countermand.agents.batch.state import CANCELLED, BatchItem, BatchState, ItemChange
+from countermand.agents.batch.state import BatchItem, BatchState, ItemChange
 from countermand.saga.audit.database import JobItemRow, JobRow
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.records import jobs
@@ -30,6 +30,9 @@ T = TypeVar("T")
 ALL = true()
 MAY_BE_OUTDATED = JobItemRow.may_be_outdated == true()
 IS_RUNNING = JobItemRow.state == jobs.RUNNING
+IS_QUEUED_BUT_CANCELLED = (JobItemRow.state == jobs.QUEUED) & JobItemRow.job.in_(
+    select(JobRow.id).where(JobRow.is_cancelled)
+)
 HAS_STARTED = JobItemRow.saga.is_not(None)
 
 _INSERTED_AT_ONCE = 2_000
@@ -181,7 +184,7 @@ class StoredBatch:
             "account": owner.user,
             "version": version,
             "updated": microseconds(datetime.now(UTC)),
-            "is_cancelled": state.paused.startswith(CANCELLED),
+            "is_cancelled": state.is_cancelled,
             "body": body,
         }
 

@@ -121,16 +121,14 @@ def next_items(job: int, count: int, ended: Collection[int], connection: Connect
     return items
 
 
-def repeated_items(job: int, first_place: int, executed: Collection[str]) -> Select[Any, str]:
+def repeated_items(job: int, executed: Collection[str]) -> Select[Any, str]:
     """Build the query for a job's queued items whose requests another job of its tenant has executed, or may yet.
 
     It selects the other job's name, and the request. ``executed`` has the states in which an item may have effects.
     """
     own_item = aliased(JobItemRow)
     own_job = aliased(JobRow)
-    requests = select(own_item.request).where(
-        own_item.job == job, own_item.state == QUEUED, own_item.place >= first_place
-    )
+    requests = select(own_item.request).where(own_item.job == job, own_item.state == QUEUED)
     is_undone = (RecordRow.saga == JobItemRow.saga) & (RecordRow.state == SagaState.COMPENSATED)
     has_effect = JobItemRow.state.in_([RUNNING, *executed]) & RecordRow.id.is_(None)
     # A job that is only paused is likely to be resumed.

@@ -25,6 +25,7 @@ from countermand.testing.servers import new_namespace
 from tests.support.temporal.connection import simulated_host
 
 REAL_TEMPORAL = "TEST_REAL_TEMPORAL"
+PRODUCTION = "TEST_PRODUCTION"
 NO_REDIS = "redis://127.0.0.1:1"
 GO: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
@@ -46,17 +47,22 @@ def with_deadline(sagas: Countermand, seconds: float) -> Countermand:
 def simulated_settings(folder: Path) -> Settings:
     """The settings of an application without a cache, in a new namespace of the simulated server.
 
-    With ``pytest --real-temporal``, the namespace is on a real server instead.
+    With ``pytest --real-temporal`` or ``--production``, the namespace is on a real server instead.
     """
     host, namespace = new_namespace() if os.environ.get(REAL_TEMPORAL) else (simulated_host(), uuid.uuid4().hex)
     create_development_key(folder)
-    return Settings(
+    settings = Settings(
         temporal_host=host,
         namespace=namespace,
         state_folder=folder,
         redis_url=NO_REDIS,
         accept_plain_payloads=True,
     )
+    if os.environ.get(PRODUCTION):
+        from tests.support.servers import production_option  # noqa: PLC0415 - it would slow the tests' child processes
+
+        return settings.model_copy(update=production_option.new_namespace_settings())
+    return settings
 
 
 class Scripted(BaseChatModel):

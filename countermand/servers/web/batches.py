@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -11,8 +11,7 @@ from temporalio.client import Client
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.report import read_failures
 from countermand.agents.batch.state import BatchStatus
-from countermand.agents.batch.store import list_batches
-from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.agents.batch.store import BatchNotFound, list_batches
 from countermand.saga.model.access import Scope
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject
@@ -28,9 +27,12 @@ RATE_WINDOW = 30.0
 
 async def listed(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest batches with their status."""
-    newest = await list_batches(client, is_owned_by(scope), limit=MAX_LISTED)
-    statuses = await bounded_gather(lambda batch: batches.status(client, batch), newest)
-    topic.put("batches", [_status(status) for status in statuses])
+    statuses: list[BatchStatus] = []
+    for batch in await list_batches(client, is_owned_by(scope), limit=MAX_LISTED):
+        # It may have been erased since it was listed.
+        with suppress(BatchNotFound):
+            statuses.append(await batches.status(client, batch))
+    topic.put("batches", [*map(_status, statuses)])
 
 
 async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:

@@ -70,12 +70,11 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
         graph=chat.graph,
         principal=call.user.principal,
         options=chat.options,
+        refuse_duplicates=not key_of(call),
     )
     queue = batches.queue_of_batches(chat.task_queue)
     try:
-        started = await batches.start(
-            chat.client, batch_id, batch.lines, settings, task_queue=queue, refuse_duplicates=not key_of(call)
-        )
+        started = await batches.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
     except DuplicateLines as duplicates:
         raise BatchConflict(
             f"{upload.name}: {duplicates}: remove them, or give them new ids to run them again; nothing was started"

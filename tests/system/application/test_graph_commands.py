@@ -25,7 +25,8 @@ from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.worker_versioning import current_build
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
-from countermand.saga.recovery.janitor import Janitor
+from countermand.saga.recovery.janitor import full_sweep
+from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.testing.servers import until
 from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for
@@ -74,6 +75,24 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     endings = {line["id"]: line["ending"] for line in lines}
     assert [failure["lines"] for failure in summary["failures"]] == [1]
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
+
+
+async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
+    commands: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "many.csv").write_text("text\n" + "".join(f"seat{number}\n" for number in range(5000)))
+
+    def processes() -> set[str]:
+        return {file.read_text() for file in tmp_path.glob("*.booked")} - {""}
+
+    async def both_have_booked() -> bool:
+        return len(processes()) == 2
+
+    running = await commands.start_reading("batch", "run", "many.csv", "--workers", "2", "--concurrency", "2")
+    await until(both_have_booked)
+    running.kill()
+    # The other worker has the command's standard error open until it ends.
+    await running.communicate()
 
 
 async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
@@ -160,7 +179,7 @@ async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_an
 
         assert (booked(tmp_path), (tmp_path / "flight.booked").read_text()) == (["flight"], str(worker.pid))
         assert "countermand_sagas_total" in (await http.get(f"http://{address}/metrics")).text
-        await temporal_local.execute_workflow(Janitor.run, SagaOptions(), id=queue, task_queue=queue)
+        await temporal_local.execute_workflow(RetryActivity.run, full_sweep(SagaOptions()), id=queue, task_queue=queue)
 
 
 async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(

@@ -53,6 +53,7 @@ from countermand.cli.commands.batch.report import (
     resume_command,
     status_line,
 )
+from countermand.cli.commands.batch.workers import ExtraWorkers, serve
 from countermand.cli.options.graphs import (
     GraphChoice,
     SelectedGraph,
@@ -82,6 +83,7 @@ from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import JsonObject, Principal
 
 batch_commands = App(name="batch")
+batch_commands.command(serve, show=False)
 
 _SAMPLED_LINES = 5
 """How many running lines are examined to find out whether a batch lacks a worker."""
@@ -105,6 +107,9 @@ class RunOptions:
     concurrency: Annotated[
         int | None, Parameter(help=f"Lines at a time, 1 to {MAX_CONCURRENCY}. Default: 32; for resume, as before.")
     ] = None
+    workers: Annotated[
+        int, Parameter(help="Processes that run your graph, such as one for each core. They share no memory.")
+    ] = 1
     stop_after_failures: Annotated[
         str | None,
         Parameter(help="Pause after this many failed lines: N, or P% of all. Default: if they keep failing alike."),
@@ -181,6 +186,7 @@ async def run(
     templates = each_line.as_templates()
     selected = load_selected_graph(graph)
     chosen = selected.choose_model(model)
+    workers = ExtraWorkers.checked(selected, graph, options.workers)
 
     with _showing_progress(f"checking {file}"):
         read = _read(file, selected, encoding, each_line.prompt, templates)
@@ -202,24 +208,24 @@ async def run(
             options=options_of(selected.settings),
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
-        start = partial(batches.start, client, name, read.lines, settings, task_queue=queue, retry=options.retry)
+        start = partial(batches.start, client, name, read.lines, task_queue=queue, retry=options.retry)
         storing = f"storing {len(read.lines):,} lines"
         async with watch.pausing_if_interrupted(settings):
             try:
                 # An edited or renamed file gets another batch id by default, so its lines would take effect again.
                 with _showing_progress(storing):
-                    await start(refuse_duplicates=not again)
+                    await start(settings.model_copy(update={"refuse_duplicates": not again}))
             except DuplicateLines as duplicates:
                 _confirm_duplicates(file, duplicates, as_json=json_output)
                 with _showing_progress(storing):
-                    await start()
+                    await start(settings)
             except LinesAlreadyExecuted as error:
                 # A corrected file has changed lines that may already have had their effects.
                 _report_invalid(file, error.refused, as_json=json_output)
                 raise _nothing_done(file, error.refused) from error
             except BatchConflict as error:
                 raise CommandError(f"{file}: {error}", USAGE) from error
-            code = await watch.serve_and_show(selected)
+            code = await watch.serve_and_show(selected, workers)
 
     if read.bad and not json_output:
         stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
@@ -241,12 +247,13 @@ async def resume(
     """
     changes = options.as_settings()
     selected = _named_graph(graph)
+    workers = ExtraWorkers.checked(selected, graph, options.workers)
     async with _client_for(selected) as client:
         settings = await _settings_of(client, batch, selected)
         watch = _BatchWatcher(client, batch, as_json=json_output, shows_answers=bool(options.limit))
         async with watch.pausing_if_interrupted(settings):
             await batches.resume(client, batch, retry=options.retry, changes=changes)
-            return await watch.serve_and_show(selected)
+            return await watch.serve_and_show(selected, workers)
 
 
 def _named_graph(graph: str | None) -> SelectedGraph | None:
@@ -392,7 +399,7 @@ class _BatchWatcher:
             stderr().print(note, soft_wrap=True)
             raise
 
-    async def serve_and_show(self, selected: SelectedGraph | None) -> int:
+    async def serve_and_show(self, selected: SelectedGraph | None, workers: ExtraWorkers) -> int:
         """Serve the batch's graph if the command has one, and ``show`` the batch.
 
         The graph is served only now that the command's input is accepted, because a worker continues whatever it finds.
@@ -405,6 +412,7 @@ class _BatchWatcher:
         except Exception:
             await batches.pause(self.client, self.batch, "its graph could not be served")
             raise
+        workers.start()
         return await self.show()
 
     async def _require_worker(self) -> None:

@@ -32,7 +32,9 @@ def lines_of(texts: dict[str, str]) -> list[BatchLine]:
 async def duplicates_of(client: Client, batch: str, lines: Sequence[BatchLine], settings: BatchSettings) -> list[str]:
     """The ids of the lines for which a file is refused. If it is accepted, it is cancelled before it runs."""
     try:
-        await batches.start(client, batch, lines, settings, task_queue="unserved", refuse_duplicates=True)
+        await batches.start(
+            client, batch, lines, settings.model_copy(update={"refuse_duplicates": True}), task_queue="unserved"
+        )
     except DuplicateLines as duplicates:
         return [line.id for line in duplicates.lines]
     await batches.cancel(client, batch, "only a test")

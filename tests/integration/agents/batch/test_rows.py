@@ -65,10 +65,10 @@ def execute(shop: Shop, script: str) -> None:
 
 async def store(shop: Shop, lines: list[BatchLine], batch: str | None = None) -> bool:
     """Start a batch, but no worker for it."""
-    settings = BatchSettings(graph=shop.graph, concurrency=2)
+    settings = BatchSettings(graph=shop.graph, concurrency=2, refuse_duplicates=True)
     queue = batches.queue_of_batches(shop.sagas.task_queue)
     client = await shop.client()
-    return await batches.start(client, batch or shop.batch, lines, settings, task_queue=queue, refuse_duplicates=True)
+    return await batches.start(client, batch or shop.batch, lines, settings, task_queue=queue)
 
 
 async def lose_a_dispatch(shop: Shop) -> None:
@@ -101,6 +101,25 @@ async def test_a_paused_batch_blocks_its_lines_until_it_is_cancelled(shop: Shop)
     assert await store(shop, lines_of(FILE), "renamed")
     with pytest.raises(DuplicateLines):
         await store(shop, lines_of(FILE))
+    with pytest.raises(BatchConflict, match="batch renamed also has 3 lines"):
+        await batches.resume(await shop.client(), shop.batch)
+
+
+async def test_a_line_is_neither_retried_nor_corrected_to_what_another_batch_has_taken(shop: Shop) -> None:
+    failing = lines_of({"a": "fail tea"})
+    corrected = lines_of({"a": "ok tea"})
+    await store(shop, failing)
+    await finish(shop)
+    await shop.stop_worker()
+    await store(shop, failing, "retried")
+    await store(shop, corrected, "corrected")
+
+    with pytest.raises(BatchConflict, match="batch retried also has 1 line"):
+        await batches.resume(await shop.client(), shop.batch, retry=FAILED)
+    with pytest.raises(DuplicateLines, match="batch corrected also has 1 line"):
+        await store(shop, corrected)
+
+    assert (await shop.status()).ended == 1
 
 
 async def test_a_slow_command_need_not_begin_again_for_lines_that_the_workflow_has_also_seen_end(shop: Shop) -> None:
