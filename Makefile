@@ -16,7 +16,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web shop shop-setup test test-all test-integration test-compose test-kubernetes test-network test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web shop shop-setup test test-all test-integration test-production test-compose test-kubernetes test-network test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
 
 help:
 	@grep -hE '^([a-z-]+:.*## |##@ )' $(MAKEFILE_LIST) | sed -e 's/^[a-z]/  &/' -e 's/:.*## /\t/' -e 's/^##@ //' | expand -t 21
@@ -127,6 +127,12 @@ test-system: system-programs ## the gate's system tests: one for each kind of ki
 test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (about an hour)
 	$(BIN)/python $(TEST) --real-temporal tests/integration tests/unit
 	$(BIN)/python $(SYSTEM_TEST) tests/system
+
+test-production: system-programs ## the state machines, and the tests of locks, overload and recovery, under the production profile
+	$(BIN)/python -m pytest -n 3 --timeout 1200 --production \
+		tests/integration/agents/batch/test_operator_machine.py tests/integration/saga/revocation/test_machine.py \
+		tests/integration/saga/client/test_overload.py tests/integration/saga/locks tests/system/saga/locks \
+		tests/integration/saga/recovery/test_recovery.py tests/integration/saga/recovery/test_restore.py
 
 test-compose: $(DEV) ## compose.yaml with a user's graph, through releases, outages and a restore (needs Docker)
 	$(BIN)/python -m pytest -v --exitfirst --durations 0 --durations-min 1 --timeout 1200 tests/compose/scenarios.py

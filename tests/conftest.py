@@ -17,7 +17,7 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import TEST_FOLDER
 from tests.support import ast_parse, overhead
-from tests.support.own_graphs import REAL_TEMPORAL
+from tests.support.own_graphs import PRODUCTION, REAL_TEMPORAL
 from tests.support.toolset import SHARED
 
 pytest_plugins = ["tests.support.providers.fixtures", "tests.support.audit.trails", "tests.support.sagas.fixtures"]
@@ -41,6 +41,7 @@ settings.register_profile("full", _REAL_SERVERS, max_examples=FULL_EXAMPLES, dat
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--full", action="store_true", help="run the crash and soak matrices in full")
     parser.addoption("--real-temporal", action="store_true", help="use a real server in place of the simulated one")
+    parser.addoption("--production", action="store_true", help="use the servers of the production profile")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -53,6 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("COUNTERMAND_RETRANSMISSION_SECONDS", "0")
     if config.getoption("--real-temporal"):
         os.environ[REAL_TEMPORAL] = "1"
+    if config.getoption("--production"):
+        os.environ[PRODUCTION] = "1"
     settings.load_profile("full" if config.getoption("--full") else "ci")
     if config.getoption("--hypothesis-seed") is None:
         # The gate must judge a commit, and not its luck; new seeds belong to the long runs. The seed is chosen here

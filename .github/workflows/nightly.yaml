@@ -28,3 +28,4 @@ jobs:
         with:
           init-shell: none
       - run: make test-all
+      - run: make test-production

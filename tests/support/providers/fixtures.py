@@ -1,7 +1,9 @@
 """pytest fixtures for Temporal's servers and the world. All tests of a process share one event loop."""
 
+import os
 import uuid
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Generator
+from contextlib import nullcontext
 
 import pytest
 from temporalio.client import Client
@@ -13,15 +15,25 @@ from countermand.testing import servers
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
+from tests.support.own_graphs import PRODUCTION
 from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import DemoEnv, replay_all
 from tests.support.sagas.histories import check_protocol
+from tests.support.servers import production_option
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _production_servers(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
+    is_wanted = os.environ.get(PRODUCTION)
+    with production_option.running(tmp_path_factory.mktemp("production")) if is_wanted else nullcontext():
+        yield
 
 
 @pytest.fixture(scope="session")
 async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory."""
-    async with servers.temporal_local(PlansPlugin(toolset)) as client:
+    connect = production_option.temporal_local if os.environ.get(PRODUCTION) else servers.temporal_local
+    async with connect(PlansPlugin(toolset)) as client:
         yield client
 
 

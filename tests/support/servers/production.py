@@ -46,10 +46,14 @@ listen temporal
     timeout connect 10s
     timeout client 10m
     timeout server 10m
-    acl is_operator_api path_beg /temporal.api.operatorservice
-    http-request return status 200 hdr grpc-status 7 hdr grpc-message unauthorized if is_operator_api
+    {rule}
     server temporal 127.0.0.1:{upstream} proto h2
 """
+
+_DENY_OPERATOR_API = (
+    "http-request return status 200 hdr grpc-status 7 hdr grpc-message unauthorized "
+    "if { path_beg /temporal.api.operatorservice }"
+)
 
 _PGBOUNCER = """
 [databases]
@@ -61,13 +65,19 @@ unix_socket_dir =
 auth_type = any
 pool_mode = transaction
 default_pool_size = 5
+server_idle_timeout = 30
 max_client_conn = 500
 """
 
 
 @asynccontextmanager
 async def managed_temporal(
-    folder: Path, *, requests_per_second: int = 200, indexed_per_second: int = 20, has_attributes: bool = True
+    folder: Path,
+    *,
+    requests_per_second: int = 200,
+    indexed_per_second: int = 20,
+    has_attributes: bool = True,
+    has_operator_api: bool = False,
 ) -> AsyncGenerator[TcpProxy]:
     """Run Temporal with the namespace ``default``, and yield the proxy in front of it.
 
@@ -76,6 +86,7 @@ async def managed_temporal(
         requests_per_second: The namespace's rate limit.
         indexed_per_second: How many changes reach the lists of workflows, in one batch a second. The rest waits.
         has_attributes: Whether somebody has created the search attributes in the provider's console.
+        has_operator_api: Whether clients may create them, as tests do for a namespace of their own.
     """
     server_port = free_port()
     limits = {
@@ -91,7 +102,8 @@ async def managed_temporal(
     async with _running(temporal, folder / "temporal.log", ready=f":{server_port}\n"):
         gateway_port = free_port()
         config = folder / "haproxy.cfg"
-        config.write_text(_HAPROXY.format(port=gateway_port, upstream=server_port))
+        rule = "" if has_operator_api else _DENY_OPERATOR_API
+        config.write_text(_HAPROXY.format(rule=rule, port=gateway_port, upstream=server_port))
         async with (
             _running([HAPROXY.require(), "-W", "-f", config], folder / "haproxy.log", ready="Loading success"),
             tcp_proxy(gateway_port, round_trip=ROUND_TRIP) as proxy,
