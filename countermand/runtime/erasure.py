@@ -34,6 +34,7 @@ from countermand.saga.history.temporal_queries import (
     if_found,
     owner_in,
     owner_query,
+    wait_until_lists_are_current,
 )
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import CountermandError
@@ -86,9 +87,11 @@ async def forget(
 
     Raises:
         ErasureRefused: A saga or a batch of the user has not ended, or Redis is unavailable.
+        TemporalUnreachable: Temporal's lists are too far behind to show all the user's sagas.
     """
     owner = Principal(user=user, tenant=tenant)
     store = ConversationStore(threads)
+    await wait_until_lists_are_current(client)
     listed = [run async for run in client.list_workflows(owner_query(owner))]
     sessions = {run.id for run in listed if run.workflow_type == SESSION_TYPE}
     sessions |= await _stored_sessions(client, threads, owner)

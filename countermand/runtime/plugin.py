@@ -44,8 +44,8 @@ from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import AuditWriter, SagaRecordStore
-from countermand.saga.recovery.completion_delivery import CompletionDelivery, deliver_completion, hold_late_result
-from countermand.saga.recovery.janitor import Janitor, sweep_activity, sweeping
+from countermand.saga.recovery.completion_delivery import deliver_completion, hold_late_result
+from countermand.saga.recovery.janitor import sweep_activity, sweeping
 from countermand.saga.recovery.namespace_database import check_same_database
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
@@ -159,9 +159,7 @@ class CountermandPlugin(SimplePlugin):
                 RevocationJob,
                 RevocationCheck,
                 ResidualsWorkflow,
-                CompletionDelivery,
                 RetryActivity,
-                Janitor,
             ],
             activities=[
                 # Open sagas may know a renamed tool by its former name, so that name is served too.

@@ -50,7 +50,6 @@ _WITHOUT_SPAN = frozenset(
         "StoredData",
         "ResidualsWorkflow",
         "RetryActivity",
-        "Janitor",
     }
 )
 """Workflows that live long, or are not about one saga."""

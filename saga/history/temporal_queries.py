@@ -1,6 +1,7 @@
 """Requests to Temporal: for a workflow that may not exist, for many at a time, and by search attributes."""
 
 import asyncio
+import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
 from datetime import timedelta
@@ -16,6 +17,7 @@ from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSear
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.access import Scope, TenantScope
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
@@ -106,7 +108,21 @@ async def follow_history(client: Client, workflow_id: str) -> AsyncGenerator[lis
             return
 
 
-# What a workflow was started with, read from its history.
+async def wait_until_lists_are_current(client: Client, *, within: timedelta = timedelta(minutes=2)) -> None:
+    """Wait until Temporal lists a workflow that is started now. Only then may absence from a list mean anything.
+
+    Raises:
+        TemporalUnreachable: Its lists lag by more than ``within``.
+    """
+    marker = f"countermand/marker/{uuid.uuid4().hex}"
+    await start_marker(client, marker)
+    for pause in (0, *Backoff(0.05, 1).seconds(total=within.total_seconds())):
+        await asyncio.sleep(pause)
+        if [run async for run in client.list_workflows(f"WorkflowId = {quoted(marker)}")]:
+            return
+    raise TemporalUnreachable(
+        f"Temporal's list of workflows lags by over {within.total_seconds():g} s: try again when it has caught up"
+    )
 
 
 async def start_marker(client: Client, workflow_id: str) -> None:
@@ -116,9 +132,12 @@ async def start_marker(client: Client, workflow_id: str) -> None:
     )
 
 
+# What a workflow was started with, read from its history.
+
+
 @workflow.defn(name="StoredData", sandboxed=False)
 class StoredData:
-    """Keeps its input, such as a page of a batch or a part of a file, where every worker can read it."""
+    """Keeps its input, such as a page of a revocation, where every worker can read it."""
 
     @workflow.run
     async def run(self, _data: object) -> None:

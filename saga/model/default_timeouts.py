@@ -95,10 +95,19 @@ RETRY_ACTIVITY = "RetryActivity"
 APPEND: Final = "append_to_audit_log"
 SEND: Final = "send_notification"
 HOLD_LATE: Final = "hold_late_result"
+DELIVER_COMPLETION: Final = "deliver_completion"
+SWEEP: Final = "sweep"
 
 
 class RetryActivityInput(FrozenModel):
     """The input of the workflow ``RetryActivity``. It can name no other activity: stored data never chooses code."""
 
-    activity: Literal["append_to_audit_log", "send_notification", "hold_late_result", "countermand.release_locks"]
+    activity: Literal[
+        "append_to_audit_log",
+        "send_notification",
+        "hold_late_result",
+        "deliver_completion",
+        "sweep",
+        "countermand.release_locks",
+    ]
     args: tuple[object, ...]

@@ -44,6 +44,7 @@ from countermand.saga.history.temporal_queries import (
     if_found,
     initial_state,
     owner_in,
+    wait_until_lists_are_current,
 )
 from countermand.saga.locks.activities import restore_locks
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -78,8 +79,8 @@ _APPEND_ARGUMENTS: list[Any] = [SagaAuditEntries, ClosedSaga | None]
 _WORKER_TIMEOUT_SECONDS = 3
 """Seconds to wait for a worker to take a test task."""
 
-_LISTED_WITHIN = 1.5
-"""Seconds until Temporal lists a workflow that was started just before the backup, or before its parent was stopped."""
+_SHARD_SKEW_SECONDS = 1.5
+"""How much later than a marker Temporal may list the workflows of its other shards."""
 
 _CHECKED_SAGAS = 500
 _CHECKED_AT_START = 20
@@ -98,6 +99,7 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 
     Temporal still lists a worker for minutes after it has stopped, so this sends each queue a no-op task instead.
     """
+    await wait_until_lists_are_current(client)
     busy_queues = {run.task_queue async for run in client.list_workflows(_UNDER_WAY)}
     queues = sorted({task_queue, *busy_queues})
     tasks = [
@@ -132,7 +134,8 @@ async def hold_everything(client: Client) -> PostRestoreReport:
     held: set[str] = set()
     stopped: set[str] = set()
     while True:
-        await asyncio.sleep(_LISTED_WITHIN)
+        await wait_until_lists_are_current(client)
+        await asyncio.sleep(_SHARD_SKEW_SECONDS)
         runs = await _unfinished_workflows(client)
         active = _those_that_may_act(runs)
         starters = {run.id for run in active if run.workflow_type in _STARTERS}

@@ -1,7 +1,7 @@
 """Delivers completions, which may come early, twice, out of order or late, and also while no worker runs.
 
 A completion is a provider's report that a pending call or undo has ended. Say a bank accepts a transfer, and its
-webhook reports the result an hour later. ``complete`` starts a ``CompletionDelivery`` workflow, so that Temporal keeps
+webhook reports the result an hour later. ``complete`` starts a workflow that delivers it, so that Temporal keeps
 the report whatever happens next. What the delivery does depends on the step:
 
 - The step waits for the report: it gets it (``applied``).
@@ -21,10 +21,10 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Literal
 
-from temporalio import activity, workflow
-from temporalio.client import Client, WorkflowFailureError, WorkflowUpdateFailedError
-from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ActivityError, ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
+from temporalio import activity
+from temporalio.client import Client, WorkflowFailureError, WorkflowHandle, WorkflowUpdateFailedError
+from temporalio.common import WorkflowIDReusePolicy
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.chain import AuditSigner
 from countermand.saga.audit.entries import digest
@@ -41,9 +41,9 @@ from countermand.saga.execution.residuals_workflow import ResidualsInput
 from countermand.saga.execution.results import is_other_result, result_payload
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted
+from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted, wait_until_lists_are_current
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE
+from countermand.saga.model.default_timeouts import DELIVER_COMPLETION, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
@@ -59,11 +59,12 @@ from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_sa
 
 DeliveryStatus = Literal["applied", "queued", "ignored", "reopened"]
 
-_WORKER_TIMEOUT = timedelta(seconds=15)
-_SHORT_RETRY_POLICY = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=4)
-_UNLIMITED_RETRY_POLICY = RetryPolicy(
-    initial_interval=timedelta(milliseconds=500), maximum_interval=timedelta(minutes=1)
-)
+_DELIVERY_TIMEOUT = timedelta(seconds=15)
+_LISTING_TIMEOUT = timedelta(seconds=10)
+_POLL_SECONDS = 0.5
+
+_AWAITED_ATTEMPTS = 4
+"""Few, since a provider may not answer the pending call until its webhook has got a response."""
 
 _LISTING_PAUSES = (0, *Backoff(0.1, factor=4).seconds(total=5))
 """Seconds before each search for a key's saga. A webhook may arrive before Temporal lists a new workflow."""
@@ -74,7 +75,7 @@ class InvalidCompletion(CountermandError):
 
 
 async def complete(client: Client, completion: StepCompletion, signer: AuditSigner | None = None) -> DeliveryStatus:
-    """Report how a pending call or undo has ended. Repeating it returns the same status.
+    """Report how a pending call or undo has ended. Repeating it changes nothing, and returns its latest status.
 
     Args:
         client: Connected with ``CountermandPlugin``; it needs no tools.
@@ -87,31 +88,48 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
 
     Raises:
         InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
+        TemporalUnreachable: It is not known yet whether the step exists. Send the completion again.
     """
     saga, step = await _find_step(client, completion)
     completion = completion.model_copy(update={"saga_id": saga.id})
     if signer is not None:
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
-    handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion, step))
+    handle = client.get_workflow_handle(_delivery_id(completion, step))
     # If this completion was delivered before, that workflow has its status. Only a failed one is started again.
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
-            CompletionDelivery.run,
-            completion,
+            RETRY_ACTIVITY,
+            RetryActivityInput(activity=DELIVER_COMPLETION, args=(completion,)),
             id=handle.id,
             task_queue=saga.task_queue,
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
         )
     try:
-        return await asyncio.wait_for(handle.result(), _WORKER_TIMEOUT.total_seconds())
+        return await asyncio.wait_for(_status_of(handle), _DELIVERY_TIMEOUT.total_seconds())
     except TimeoutError:
         return "queued"
     except WorkflowFailureError as error:
-        raise InvalidCompletion(getattr(error.cause, "message", str(error.cause))) from error
+        reason = error.cause.__cause__ or error.cause
+        raise InvalidCompletion(getattr(reason, "message", str(reason))) from error
+
+
+async def _status_of(delivery: WorkflowHandle[object, DeliveryStatus]) -> DeliveryStatus:
+    """Wait until a delivery has ended, or its first attempts have found the step busy."""
+    result = asyncio.create_task(delivery.result())
+    try:
+        while True:
+            await asyncio.wait([result], timeout=_POLL_SECONDS)
+            if result.done():
+                return result.result()
+            described = await delivery.describe()
+            if any(retried.attempt > _AWAITED_ATTEMPTS for retried in described.raw_description.pending_activities):
+                return "queued"
+    finally:
+        result.cancel()
 
 
 def _delivery_id(completion: StepCompletion, step: RecordedStep) -> str:
-    """The id of a completion's workflow. A repeat has the same id, and so gets the first status."""
+    """The id of a completion's workflow. A repeat has the same id, and so is delivered once."""
     # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
     is_hint = completion.status == "changed"
     # An undo that is reported failed again, in other words, must not reopen what an operator has made up for.
@@ -121,40 +139,7 @@ def _delivery_id(completion: StepCompletion, step: RecordedStep) -> str:
     return f"{COMPLETION}{step.call.step_id}/{name}"
 
 
-@workflow.defn(name="CompletionDelivery")
-class CompletionDelivery:
-    """Delivers a completion. It returns quickly, since the provider may not answer the pending call until it does."""
-
-    @workflow.run
-    async def run(self, completion: StepCompletion) -> DeliveryStatus:
-        """Deliver the completion now, or start a child workflow that retries until the step is ready."""
-        info = workflow.info()
-        is_retrying_child = info.parent is not None
-        try:
-            return await workflow.execute_activity(
-                deliver_completion,
-                completion,
-                start_to_close_timeout=timedelta(minutes=1),
-                heartbeat_timeout=HEARTBEAT_TIMEOUT,
-                retry_policy=_UNLIMITED_RETRY_POLICY if is_retrying_child else _SHORT_RETRY_POLICY,
-            )
-        except ActivityError as error:
-            if isinstance(error.cause, ApplicationError) and error.cause.non_retryable:
-                # The completion is invalid. ``complete`` shows this error's message to its caller.
-                raise error.cause from None
-            if is_retrying_child:
-                raise
-
-        await workflow.start_child_workflow(
-            CompletionDelivery.run,
-            completion,
-            id=f"{info.workflow_id}/later",
-            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-        )
-        return "queued"
-
-
-@activity.defn(name="deliver_completion")
+@activity.defn(name=DELIVER_COMPLETION)
 async def deliver_completion(completion: StepCompletion) -> DeliveryStatus:
     """Check a completion, and act on it. It fails, and so is retried, while its step is busy."""
     try:
@@ -223,16 +208,22 @@ async def _find_step(client: Client, completion: StepCompletion) -> tuple[Record
 
 async def _saga_ids_of(client: Client, key: ParsedKey) -> set[str]:
     """Find the sagas that a key may belong to: in Temporal, or after its retention in the records."""
-    query = f"{SAGA_DIGEST.name} = {quoted(key.saga_digest)}"
     records = closed_sagas_of(client)
     for pause in _LISTING_PAUSES:
         await asyncio.sleep(pause)
-        found = {saga_id_of(run.id) async for run in client.list_workflows(query)}
+        found = await _listed_saga_ids(client, key)
         if not found and records and pause == 0:
             found = set(filter(key.is_of, await records.ids_with_execution(key.execution)))
         if found:
             return found
-    return set()
+    # A provider does not repeat a completion that was rejected as unknown.
+    await wait_until_lists_are_current(client, within=_LISTING_TIMEOUT)
+    return await _listed_saga_ids(client, key)
+
+
+async def _listed_saga_ids(client: Client, key: ParsedKey) -> set[str]:
+    query = f"{SAGA_DIGEST.name} = {quoted(key.saga_digest)}"
+    return {saga_id_of(run.id) async for run in client.list_workflows(query)}
 
 
 def _validated(tool: ToolSpec, result: JsonObject | None) -> JsonObject | None:

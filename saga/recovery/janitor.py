@@ -18,7 +18,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from pydantic import Field
-from temporalio import activity, workflow
+from temporalio import activity
 from temporalio.api.common.v1 import Payload
 from temporalio.client import (
     Client,
@@ -33,7 +33,7 @@ from temporalio.client import (
     ScheduleUpdate,
     WorkflowExecution,
 )
-from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.runtime import Runtime
 from temporalio.service import RPCError
@@ -44,7 +44,7 @@ from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.restore_markers import was_held, was_stopped
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, read_execution
 from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted, start_marker
-from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
+from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, SWEEP, RetryActivityInput
 from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.toolset import tools_of
@@ -155,7 +155,7 @@ async def _closed_runs_by_saga(client: Client, request: SweepInput) -> dict[str,
     return runs
 
 
-@activity.defn(name="sweep")
+@activity.defn(name=SWEEP)
 async def sweep_activity(request: SweepInput) -> SweepResult:
     """``sweep`` as an activity of the janitor's workflow."""
     async with heartbeats(sparse=True):
@@ -220,7 +220,8 @@ async def _keep_sweeping(client: Client, task_queue: str) -> None:
                 return
             pause = janitor.schedule.spec.intervals[0].every / SWEEPS_PER_FULL_SWEEP
             if not janitor.schedule.state.paused:
-                [options] = await client.data_converter.decode(action.input.payloads, [SagaOptions])
+                [scheduled] = await client.data_converter.decode(action.input.payloads, [RetryActivityInput])
+                options = SweepInput.model_validate(scheduled.args[0]).options
                 swept = await _sweep_and_report(client, SweepInput(since=since, options=options))
                 since = swept.began - VISIBILITY_LAG
         except Exception as error:  # noqa: BLE001 - the worker must go on, and its next sweep covers this one's period
@@ -239,21 +240,9 @@ async def _wait_for_schedule(client: Client) -> ScheduleDescription:
 # The janitor's schedule, the full sweep that it starts, and its health.
 
 
-@workflow.defn(name="Janitor")
-class Janitor:
-    """One full sweep. It finds what was listed too late for the others, and shows that a worker is there to sweep."""
-
-    @workflow.run
-    async def run(self, options: SagaOptions) -> SweepResult:
-        """Sweep all sagas."""
-        return await workflow.execute_activity(
-            sweep_activity,
-            SweepInput(options=options),
-            start_to_close_timeout=timedelta(minutes=5),
-            # Heartbeats are billed. If this worker is lost, the others keep sweeping meanwhile.
-            heartbeat_timeout=timedelta(seconds=40),
-            retry_policy=RetryPolicy(maximum_attempts=3),
-        )
+def full_sweep(options: SagaOptions) -> RetryActivityInput:
+    """A sweep of all sagas. It finds what was listed too late for the others, and shows that a worker is there."""
+    return RetryActivityInput(activity=SWEEP, args=(SweepInput(options=options),))
 
 
 class JanitorHealth(FrozenModel):
@@ -267,7 +256,7 @@ async def schedule_janitor(
     client: Client, options: SagaOptions, *, task_queue: str, every: timedelta = SWEEP_EVERY
 ) -> None:
     """Create the janitor's schedule, or update the existing one. A paused janitor stays paused."""
-    action = ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue)
+    action = ScheduleActionStartWorkflow(RETRY_ACTIVITY, full_sweep(options), id=JANITOR, task_queue=task_queue)
     interval = every * SWEEPS_PER_FULL_SWEEP
     # After an outage of the workers or of Temporal, a missed run starts at once, so that the janitor is healthy again.
     policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.BUFFER_ONE, catchup_window=interval)
@@ -363,6 +352,11 @@ async def _is_superseded(client: Client, run: WorkflowExecution, execution: str 
 
 async def _was_reset(client: Client, run: WorkflowExecution, execution: str) -> bool:
     """Whether a later run continued the same execution. That run may have committed the saga."""
+    # The list may not have that run yet.
+    described = await client.get_workflow_handle(run.id, run_id=run.run_id).describe()
+    if described.raw_description.workflow_extended_info.reset_run_id:
+        return True
+    # This finds a reset that has gone back to an earlier run.
     ended = run.close_time or run.start_time
     async for other in client.list_workflows(f"WorkflowId = {quoted(run.id)}"):
         is_later = other.close_time is None or other.close_time > ended

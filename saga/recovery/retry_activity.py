@@ -1,39 +1,67 @@
 """The workflow that retries one activity, so that neither a crash nor an outage loses its work."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
+from temporalio.workflow import ActivityConfig
 
 from countermand.saga.locks.messages import RELEASE_LOCKS
-from countermand.saga.model.default_timeouts import APPEND, HOLD_LATE, RETRY_ACTIVITY, SEND, RetryActivityInput
+from countermand.saga.model.default_timeouts import (
+    APPEND,
+    DELIVER_COMPLETION,
+    HEARTBEAT_TIMEOUT,
+    HOLD_LATE,
+    RETRY_ACTIVITY,
+    SEND,
+    SWEEP,
+    RetryActivityInput,
+)
 from countermand.saga.model.ids import AUDIT, saga_id_of
 from countermand.saga.notifications import Notification, notify, this_hour
 
-_ATTEMPT_SECONDS = {APPEND: 30, RELEASE_LOCKS: 10, HOLD_LATE: 60, SEND: 120}
 _ALERT_AFTER_SECONDS = 60
+
+_UNTIL_DONE = RetryPolicy(maximum_interval=timedelta(minutes=1))
+
+_OPTIONS = {
+    APPEND: ActivityConfig(start_to_close_timeout=timedelta(seconds=30), retry_policy=_UNTIL_DONE),
+    RELEASE_LOCKS: ActivityConfig(start_to_close_timeout=timedelta(seconds=10), retry_policy=_UNTIL_DONE),
+    HOLD_LATE: ActivityConfig(start_to_close_timeout=timedelta(minutes=1), retry_policy=_UNTIL_DONE),
+    DELIVER_COMPLETION: ActivityConfig(
+        start_to_close_timeout=timedelta(minutes=1),
+        heartbeat_timeout=HEARTBEAT_TIMEOUT,
+        # A provider waits for the first attempts.
+        retry_policy=replace(_UNTIL_DONE, initial_interval=timedelta(milliseconds=100)),
+    ),
+    SEND: ActivityConfig(
+        start_to_close_timeout=timedelta(minutes=2),
+        schedule_to_close_timeout=timedelta(days=3),
+        retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=5)),
+    ),
+    SWEEP: ActivityConfig(
+        start_to_close_timeout=timedelta(minutes=5),
+        # Heartbeats are billed. If this worker is lost, the others keep sweeping meanwhile.
+        heartbeat_timeout=timedelta(seconds=40),
+        retry_policy=RetryPolicy(maximum_attempts=3),
+    ),
+}
 
 
 @workflow.defn(name=RETRY_ACTIVITY)
 class RetryActivity:
-    """Appends to the audit log, releases locks, hands a late result to its residuals, or sends a notification."""
+    """Runs work that no saga waits for, such as a notification, or an append that an outage has delayed."""
 
     @workflow.run
-    async def run(self, retry: RetryActivityInput) -> None:
-        """Run the activity, retrying a notification for three days and the other activities without limit."""
-        is_notification = retry.activity == SEND
-        running = workflow.start_activity(
-            retry.activity,
-            args=retry.args,
-            start_to_close_timeout=timedelta(seconds=_ATTEMPT_SECONDS[retry.activity]),
-            schedule_to_close_timeout=timedelta(days=3) if is_notification else None,
-            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=5 if is_notification else 1)),
-        )
+    async def run(self, retry: RetryActivityInput) -> object:
+        """Run the activity with its timeouts and retries, and return its result."""
+        running = workflow.start_activity(retry.activity, args=retry.args, **_OPTIONS[retry.activity])
         if retry.activity == APPEND:
             await workflow.wait([running], timeout=_ALERT_AFTER_SECONDS)
             if not running.done():
                 await _alert_of_audit_backlog()
-        await running
+        return await running
 
 
 async def _alert_of_audit_backlog() -> None:

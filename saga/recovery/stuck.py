@@ -36,16 +36,14 @@ GRACE_PERIOD = timedelta(seconds=30)
 _DELIVERIES = (AUDIT, NOTIFY)
 """Id prefixes of workflows that count as stuck while their activity fails.
 
-The workflow of a late result is not among them: its activity fails on purpose until its saga has ended.
+Those of late results and completions are not among them: their activities fail on purpose until a saga is ready.
 """
 
 WORKFLOW_TYPES = (
     "ApplicationSaga",
     BATCH_TYPE,
     "ChatSession",
-    "CompletionDelivery",
     "GraphTurn",
-    "Janitor",
     "ResidualsWorkflow",
     RETRY_ACTIVITY,
     "RevocationCheck",

@@ -14,7 +14,6 @@ If the hotel's saga is still open, the flight may not be the last order either. 
 """
 
 import asyncio
-import uuid
 from contextlib import suppress
 
 from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
@@ -28,11 +27,11 @@ from countermand.saga.history.temporal_queries import (
     owner_query,
     quoted,
     read_start_input,
-    start_marker,
+    wait_until_lists_are_current,
 )
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.exception_formatting import for_developer
-from countermand.saga.model.ids import AUDIT, BATCH_QUEUE, JOB
+from countermand.saga.model.ids import AUDIT, BATCH_QUEUE
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.recovery.saga_reader import read_saga
@@ -45,7 +44,6 @@ _CLOSE_WITH_THEIR_RECORDS = {*APPLICATION_WORKFLOWS, RETRY_ACTIVITY}
 # In seconds.
 _LAST_ORDER_TIMEOUT = 60
 _RECORDS_TIMEOUT = 10
-_POLL_INTERVAL = 0.2
 
 
 async def wait_for_records(client: Client, selection: Selection) -> None:
@@ -98,19 +96,11 @@ async def _is_ordering(client: Client, saga_id: str) -> bool:
 
 async def _unfinished_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:
     """Like ``_wait_for_listed``, but first wait for Temporal's lists to catch up."""
-    await _wait_until_lists_are_current(client)
+    await wait_until_lists_are_current(client)
     await _wait_for_listed(client, selection)
     # That list may have shown a saga as closed, and not yet the retry that it had started.
-    await _wait_until_lists_are_current(client)
+    await wait_until_lists_are_current(client)
     return await _wait_for_listed(client, selection)
-
-
-async def _wait_until_lists_are_current(client: Client) -> None:
-    """Temporal's lists lag by an unknown time. Start a workflow as a marker, and wait until they show it."""
-    marker = f"{JOB}marker/{uuid.uuid4().hex[:16]}"
-    await start_marker(client, marker)
-    while not [run async for run in client.list_workflows(f"WorkflowId = {quoted(marker)}")]:  # noqa: ASYNC110 - no event
-        await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def _wait_for_listed(client: Client, selection: Selection) -> list[WorkflowExecution]:

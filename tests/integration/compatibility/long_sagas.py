@@ -29,7 +29,7 @@ from countermand.operations import StepCompletion, complete
 from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
-from countermand.saga.recovery.janitor import Janitor
+from countermand.saga.recovery.janitor import full_sweep
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
@@ -112,7 +112,7 @@ async def pending(sagas: Countermand, name: str) -> list[str]:
     await complete(client, StepCompletion(key=call.key, status="changed"))
     await complete(client, StepCompletion(key=(await running).pending[0].key, status="done"))
     await client.get_workflow_handle(f"residuals/{name}").result()
-    return [name, *await _ids_of(client, "CompletionDelivery")]
+    return [name, *await _ids_of(client, "RetryActivity")]
 
 
 async def locks(sagas: Countermand, name: str) -> list[str]:
@@ -173,7 +173,9 @@ async def daily_limit(sagas: Countermand, name: str) -> list[str]:
 
 async def janitor(sagas: Countermand, name: str) -> list[str]:
     client = await sagas.client()
-    await client.execute_workflow(Janitor.run, options_of(sagas.settings), id=name, task_queue=sagas.task_queue)
+    await client.execute_workflow(
+        RetryActivity.run, full_sweep(options_of(sagas.settings)), id=name, task_queue=sagas.task_queue
+    )
     return [name]
 
 

@@ -13,7 +13,8 @@ from countermand.cli.options.http_server import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor import JANITOR, Janitor
+from countermand.saga.recovery.janitor import JANITOR, full_sweep
+from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -42,7 +43,9 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
         talk = env.chat()
         await talk.say("hello")
         result = await talk.say(ORDER, confirmed=True)
-        await client.execute_workflow(Janitor.run, SagaOptions(), id=f"{JANITOR}-x", task_queue=env.task_queue)
+        await client.execute_workflow(
+            RetryActivity.run, full_sweep(SagaOptions()), id=f"{JANITOR}-x", task_queue=env.task_queue
+        )
         async with httpx2.AsyncClient() as http:
             served = (await http.get(f"http://{address}/metrics")).text
 

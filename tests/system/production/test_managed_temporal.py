@@ -2,22 +2,31 @@
 
 import asyncio
 import sqlite3
-from collections.abc import Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand import Countermand, Principal, Selection, Settings
+from countermand.cache.connection import RedisConnection
 from countermand.operations import NotRevocable
+from countermand.runtime.databases import open_checkpoints, salts_location
+from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.audit.log import LOG_FILE
-from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.audit.log import LOG_FILE, SaltStore
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, start_marker
+from countermand.saga.model.errors import TemporalUnreachable
+from countermand.saga.model.pending import StepCompletion
+from countermand.saga.recovery.backup_restore import hold_everything
+from countermand.saga.recovery.completion_delivery import complete
 from countermand.saga.recovery.janitor import JANITOR
 from tests.support.commands import Commands
-from tests.support.own_graphs import GO, NO_REDIS, Desk, chain
+from tests.support.keys import call_key
+from tests.support.own_graphs import GO, NO_REDIS, THREAD, Desk, chain
 from tests.support.servers.production import managed_temporal, variables_for
 from tests.support.servers.tcp_proxy import TcpProxy
 
@@ -130,3 +139,39 @@ async def test_the_last_order_is_not_the_one_before_while_its_record_and_the_lis
         await sagas.aconfirm_revoke(preview.id, by="ada", reason="undo that", scope=ADA)
 
     assert desk.booked == ["flight"]
+
+
+@pytest.fixture
+async def behind(tmp_path: Path) -> AsyncGenerator[Countermand]:
+    """An application with an open saga of Ada's, which Temporal will only list in about ten seconds."""
+    desk = Desk(approval="always")
+    async with (
+        managed_temporal(tmp_path, indexed_per_second=2) as temporal,
+        application_on(temporal, tmp_path, desk) as sagas,
+    ):
+        client = await sagas.client()
+        await asyncio.gather(*(start_marker(client, f"backlog-{number}") for number in range(20)))
+        await sagas.wrap(desk.agent("book:flight", checkpointer=InMemorySaver()), principal=ADA).ainvoke(GO, THREAD)
+        yield sagas
+
+
+async def test_a_restore_holds_a_saga_that_is_not_listed_yet(behind: Countermand) -> None:
+    assert len((await hold_everything(await behind.client())).sagas) == 1
+
+
+async def test_an_erasure_is_refused_for_a_saga_that_is_not_listed_yet(behind: Countermand) -> None:
+    async with RedisConnection(NO_REDIS) as redis:
+        with (
+            closing(SaltStore(salts_location(behind.settings))) as salts,
+            closing(open_checkpoints(behind.settings)) as threads,
+            pytest.raises(ErasureRefused, match="has not ended"),
+        ):
+            await forget(await behind.client(), redis, salts, threads, user="ada")
+
+
+async def test_a_completion_is_not_rejected_as_unknown_while_the_lists_lag(behind: Countermand) -> None:
+    client = await behind.client()
+    await asyncio.gather(*(start_marker(client, f"more-{number}") for number in range(200)))
+
+    with pytest.raises(TemporalUnreachable, match="list of workflows lags"):
+        await complete(client, StepCompletion(key=call_key("not-listed", 1), status="failed"))
