@@ -29,7 +29,7 @@ from countermand.saga.locks.table import LockTable
 from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.types import StepContext
-from countermand.saga.records.reservations import Reservation
+from countermand.saga.records.reservations import LimitReservation
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import prepare
 
@@ -81,7 +81,7 @@ async def reservations(client: Client, times: int) -> float:
 
     def reserve(_number: int) -> Awaitable[object]:
         name = uuid.uuid4().hex
-        return Reservation(client, StepContext(saga_id=name, step_no=1, key=name), wanted).take(wanted.day)
+        return LimitReservation(client, StepContext(saga_id=name, step_no=1, key=name), wanted).take(wanted.day)
 
     return await per_second(reserve, times)
 

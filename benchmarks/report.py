@@ -55,12 +55,12 @@ FIGURES = (
     Figure("Guarding your own graph: time at the start", "startup.py", "import_ratio", 0.5),
     Figure("A plan: latency", "saga.py", "p50_ratio"),
     Figure("A plan: throughput", "saga.py", "throughput_ratio"),
-    Figure("A batch, instant model: throughput", "batch.py", "throughput_ratio"),
+    Figure("A batch, instant model: throughput", "batch.py", "throughput_ratio", 0.7),
     Figure("A batch, 500 ms model: throughput", "batch.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95),
     Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.3),
     Figure("Locks on separate keys: throughput", "contention.py", "locked_throughput_ratio", 0.7),
-    Figure("A free lock: latency", "contention.py", "lock_ratio", 2),
+    Figure("A free lock: latency", "contention.py", "lock_ratio", 1),
     Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
 )
 

@@ -55,7 +55,7 @@ class DispatchedLine(FrozenModel):
     wait: BatchLineWait | None = None
 
 
-class Dispatch(FrozenModel):
+class DispatchResponse(FrozenModel):
     """The lines to run, whether to ask for more at once, and the settings that the workflow needs."""
 
     lines: list[DispatchedLine]
@@ -67,7 +67,7 @@ class Dispatch(FrozenModel):
 @activity.defn(name=DISPATCH)
 @attempt_timeout(timedelta(minutes=1))
 @retried_on_conflict
-async def dispatch_lines(request: DispatchRequest) -> Dispatch:
+async def dispatch_lines(request: DispatchRequest) -> DispatchResponse:
     """Record the lines that have ended, and fill the free slots. This is idempotent."""
     client = activity.client()
     if request.after_command:
@@ -100,7 +100,7 @@ async def dispatch_lines(request: DispatchRequest) -> Dispatch:
 
     lines += [ObservedLine(change.new) for change in started]
     settings = batch.state.settings
-    return Dispatch(
+    return DispatchResponse(
         lines=[_dispatched(line, settings) for line in lines],
         has_more=takes_over or len(lines) == _LINES_AT_ONCE,
         # Taking a line over costs more than starting it, so a run ends more lines than it passes on.

@@ -14,7 +14,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.batch.dispatch import DISPATCH, Dispatch, DispatchedLine, DispatchRequest
+from countermand.agents.batch.dispatch import DISPATCH, DispatchResponse, DispatchedLine, DispatchRequest
 from countermand.agents.batch.outcomes import LineOutcome, line_outcome_of
 from countermand.agents.batch.store import BatchNotFound
 from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnResult, result_of_turn
@@ -88,7 +88,7 @@ class BatchWorkflow:
         """What running lines wait for, by their sagas."""
         return {saga: wait for saga in self._followed if (wait := self._waits[saga])}
 
-    async def _dispatch(self, batch_id: str) -> Dispatch:
+    async def _dispatch(self, batch_id: str) -> DispatchResponse:
         request = DispatchRequest(
             batch=batch_id,
             followed=self._followed,
@@ -102,7 +102,7 @@ class BatchWorkflow:
         return await run_local_activity(
             DISPATCH,
             request,
-            result_type=Dispatch,
+            result_type=DispatchResponse,
             retry_policy=_UNTIL_DATABASE_RESPONDS,
             # A longer pause is a timer, which frees the worker's slot for other workflows.
             local_retry_threshold=timedelta(seconds=1),

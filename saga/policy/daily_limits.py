@@ -35,7 +35,7 @@ from countermand.saga.policy.calls import ValidatedCall
 from countermand.saga.policy.limits import SpendingTracker, purchase_of
 
 if TYPE_CHECKING:
-    from countermand.saga.records.reservations import Reservation
+    from countermand.saga.records.reservations import LimitReservation
 
 
 class LimitReserved(FrozenModel):
@@ -45,12 +45,12 @@ class LimitReserved(FrozenModel):
 
 
 @contextmanager
-def _reservation_of(call: StepContext, args: ReserveLimit) -> Generator["Reservation"]:
+def _reservation_of(call: StepContext, args: ReserveLimit) -> Generator["LimitReservation"]:
     """Yield a step's reservation, and raise the database's errors as those of a provider."""
-    from countermand.saga.records.reservations import Reservation  # noqa: PLC0415 - SQLAlchemy would slow every import
+    from countermand.saga.records.reservations import LimitReservation  # noqa: PLC0415 - SQLAlchemy is slow to import
 
     try:
-        yield Reservation(activity.client(), call, args)
+        yield LimitReservation(activity.client(), call, args)
     except NoDatabase as error:
         raise ToolRefused(str(error)) from error
     except AuditError as error:

@@ -36,7 +36,7 @@ class _DailyTotal(FrozenModel):
     amounts: Counter[str] = Field(default_factory=Counter[str])
 
 
-class Reservation:
+class LimitReservation:
     """One step's share of its tenant's daily limit. Raises ``NoDatabase``, and its methods ``AuditError``."""
 
     def __init__(self, client: Client, call: StepContext, wanted: ReserveLimit) -> None:

@@ -53,7 +53,7 @@ from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, 
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, SagaOptions, StepContext
-from countermand.saga.records.reservations import Reservation
+from countermand.saga.records.reservations import LimitReservation
 from countermand.saga.records.store import append_closed, records_of
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
 from countermand.saga.recovery.saga_reader import workflows_of
@@ -262,7 +262,7 @@ async def _restore_reservations(client: Client, steps: Collection[RecordedStep])
     for step in steps:
         if step.tool == RESERVE_LIMIT:
             is_free = step.outcome is CallOutcome.REFUSED or step.compensation is CompensationStatus.DONE
-            reservation = Reservation(client, step.call, ReserveLimit.model_validate(step.args))
+            reservation = LimitReservation(client, step.call, ReserveLimit.model_validate(step.args))
             await reservation.set_counted(counted=not is_free)
 
 

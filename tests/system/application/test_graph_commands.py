@@ -18,6 +18,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand import CountermandPlugin, Settings, Toolset
+from countermand.agents.batch.client import handle_of
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
@@ -78,7 +79,7 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
 
 
 async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
-    commands: Commands, tmp_path: Path
+    commands: Commands, temporal_local: Client, tmp_path: Path
 ) -> None:
     (tmp_path / "many.csv").write_text("text\n" + "".join(f"seat{number}\n" for number in range(5000)))
 
@@ -88,11 +89,15 @@ async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
     async def both_have_booked() -> bool:
         return len(processes()) == 2
 
-    running = await commands.start_reading("batch", "run", "many.csv", "--workers", "2", "--concurrency", "2")
+    batch = uuid.uuid4().hex
+    running = await commands.start_reading(
+        "batch", "run", "many.csv", f"--batch={batch}", "--workers=2", "--concurrency=2"
+    )
     await until(both_have_booked)
     running.kill()
     # The other worker has the command's standard error open until it ends.
     await running.communicate()
+    await handle_of(temporal_local, batch).terminate("no later test should run its lines")
 
 
 async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(

@@ -115,10 +115,18 @@ async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_pa
     desk = Desk()
     impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
 
+    # Only calls that arrive together have to wait.
+    all_have_started = asyncio.Barrier(60)
+
+    async def order(what: str) -> None:
+        async with sagas.transaction():
+            await all_have_started.wait()
+            await desk.book.ainvoke({"what": what})
+
     async with Countermand(settings=impatient) as sagas:
-        endings = await at_once(60, lambda what: buy(sagas, desk.book, what))
+        endings = await at_once(60, order)
         turned_away = [number for number, ending in enumerate(endings) if isinstance(ending, Overloaded)]
-        assert turned_away
+        assert turned_away, endings
         assert len(desk.made) == endings.count(None) == 60 - len(turned_away)
 
         await buy(sagas, desk.book, f"seat {turned_away[0]:03}")

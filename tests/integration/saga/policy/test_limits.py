@@ -15,7 +15,7 @@ from countermand.saga.model.policy import Limit, Money, ReserveLimit
 from countermand.saga.model.types import CallOutcome, JsonObject, Principal, StepContext
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.limits import StepExpense, purchases_in
-from countermand.saga.records.reservations import Reservation
+from countermand.saga.records.reservations import LimitReservation
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
@@ -37,11 +37,11 @@ def today() -> date:
     return datetime.now(UTC).date()
 
 
-def reservation(env: DemoEnv, limit: Limit, price: str = "1.00 USD") -> Reservation:
+def reservation(env: DemoEnv, limit: Limit, price: str = "1.00 USD") -> LimitReservation:
     """A new purchase of the test's tenant."""
     name = uuid.uuid4().hex
     call = StepContext(saga_id=name, step_no=1, key=name, principal=Principal(tenant=env.task_queue))
-    return Reservation(env.client, call, ReserveLimit(day=today(), price=Money.model_validate(price), limit=limit))
+    return LimitReservation(env.client, call, ReserveLimit(day=today(), price=Money.model_validate(price), limit=limit))
 
 
 async def count_reservations(env: DemoEnv) -> int:

@@ -19,9 +19,11 @@ from typing_extensions import override
 
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.runtime.worker import build_worker
+from countermand.saga import SagaOptions
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import tools_of
+from countermand.saga.recovery.janitor import recover_superseded
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
@@ -157,3 +159,25 @@ async def test_the_steps_before_a_reset_are_found_although_their_run_is_not_list
     config["interceptors"] = [NothingListed()]
 
     assert [step.no for step in await all_steps(Client(**config), saga.id)] == [1, 2]
+
+
+async def test_a_reset_run_is_not_undone_although_its_id_is_reused_and_its_successor_is_not_listed(
+    runner: SagaRunner,
+) -> None:
+    client = runner.client
+    saga_id = runner.new_id()
+    script = runner.script(call("hold_stock_slowly"), call("hold_money_slowly", "hangs_before"))
+    first = await client.start_workflow(ScriptedSaga.run, script, id=saga_id, task_queue=runner.task_queue)
+    await until(runner.world.active_effects)
+    points, run_id = await reset_points(client, saga_id)
+    await reset(client, saga_id, run_id, points[-1])
+    await client.get_workflow_handle(saga_id).terminate()
+    await client.execute_workflow(
+        ScriptedSaga.run, runner.script(call("hold_stock_slowly")), id=saga_id, task_queue=runner.task_queue
+    )
+    was_reset = await client.get_workflow_handle(saga_id, run_id=first.result_run_id).describe()
+
+    config = client.config()
+    config["interceptors"] = [NothingListed()]
+
+    assert not await recover_superseded(Client(**config), was_reset, SagaOptions())
