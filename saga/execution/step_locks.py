@@ -459,6 +459,4 @@ async def _look_up_action(lookup: OncePerLookup, recovery_timeout: timedelta) ->
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error
         # The error's own text is left out, because it may name another user's saga.
-        raise ToolRefused(
-            "not run, because the record of earlier calls, or their provider, is not available"
-        ) from error
+        raise ToolRefused("the record of earlier calls, or their provider, is not available") from error

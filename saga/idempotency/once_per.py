@@ -30,6 +30,7 @@ from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.backoff import Backoff
+from countermand.saga.model.errors import AuditError, FaultKind
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import BATCH_QUEUE, RESIDUALS, StepId
 from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStateName, OncePerStatus
@@ -63,6 +64,13 @@ class ActionFinder:
     @activity.defn(name=FIND_ACTION)
     async def find(self, action: OncePerLookup) -> OncePerStatus:
         """Return the state of a ``once_per`` action. If it is free, record the action's ``claim``, if there is one."""
+        try:
+            return await self._find(action)
+        except AuditError as error:
+            # As a transient fault, this lets the call wait for the database until its recovery deadline.
+            raise ApplicationError(str(error), FaultKind.UNANSWERED) from error
+
+    async def _find(self, action: OncePerLookup) -> OncePerStatus:
         client = activity.client()
         records = closed_sagas_of(client)
         if not isinstance(records, SagaRecordStore):

@@ -366,8 +366,8 @@ async def test_it_lasts_as_long_as_the_record(sagas: Countermand, desk: Desk, ad
 
 
 def test_no_call_is_made_without_the_database(sagas: Countermand, desk: Desk, ada: Principal) -> None:
-    with _failing(sagas, "saga_claims"):
-        assert "is not available" in _refusal(sagas, ada, desk.book, "seat")
+    with with_deadline(sagas, 0.2) as impatient, _failing(impatient, "saga_claims"):
+        assert "is not available" in _refusal(impatient, ada, desk.book, "seat")
     assert desk.made == []
 
 
@@ -433,12 +433,13 @@ def test_temporal_has_a_copy_of_a_claim_that_the_database_has_lost(
 
 
 def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, desk: Desk, ada: Principal) -> None:
-    undone = _roll_back(sagas, ada, desk.book, "refund")
-    _, first = _commit(sagas, ada, desk.book, "refund")
-    sagas.report(first.id)
-    _sql(sagas, "UPDATE saga_claims SET saga = ? WHERE saga = ?", undone.id, first.id)
+    with with_deadline(sagas, 0.2) as impatient:
+        undone = _roll_back(impatient, ada, desk.book, "refund")
+        _, first = _commit(impatient, ada, desk.book, "refund")
+        impatient.report(first.id)
+        _sql(impatient, "UPDATE saga_claims SET saga = ? WHERE saga = ?", undone.id, first.id)
 
-    assert "is not available" in _refusal(sagas, ada, desk.book, "refund")
+        assert "is not available" in _refusal(impatient, ada, desk.book, "refund")
     assert desk.booked == ["refund"]
 
 

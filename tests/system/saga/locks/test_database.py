@@ -18,6 +18,7 @@ from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, Limit, Limits, Money, Policy, Toolset, compensable
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.lock_names import FIND_ACTION
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
 from countermand.testing import until
@@ -60,8 +61,15 @@ def note(what: str) -> str:
     return what
 
 
+@compensable(undo=lambda call: effects.remove(call.result), once_per="{args.what}", price="free")
+def refund(what: str) -> str:
+    """Refund an order."""
+    effects.append(what)
+    return what
+
+
 def agent(sagas: Countermand, *script: str) -> Any:  # noqa: ANN401 - a wrapped graph
-    graph: Any = create_agent(Scripted(script=script), [seat, buy, note], checkpointer=InMemorySaver())
+    graph: Any = create_agent(Scripted(script=script), [seat, buy, note, refund], checkpointer=InMemorySaver())
     return sagas.wrap(graph, policy=TWO_A_DAY)
 
 
@@ -78,7 +86,7 @@ async def paused(sagas: Countermand, *script: str) -> Any:  # noqa: ANN401 - a w
 
 
 def application(settings: Settings, name: str = "shop", **changes: object) -> Countermand:
-    return Countermand(seat, buy, note, name=name, settings=settings.model_copy(update=changes))
+    return Countermand(seat, buy, note, refund, name=name, settings=settings.model_copy(update=changes))
 
 
 async def declare_restore(settings: Settings) -> None:
@@ -90,6 +98,17 @@ async def declare_restore(settings: Settings) -> None:
     }
     ended = await Commands(settings.state_folder, variables).run("admin", "restore")
     assert ended.code == 0, ended
+
+
+async def has_failed_lookup(client: Client) -> bool:
+    """Whether a saga's lookup for ``once_per`` has used up the attempts of its activity."""
+    async for history in client.list_workflows().map_histories():
+        for event in history.events:
+            if scheduled_id := event.activity_task_failed_event_attributes.scheduled_event_id:
+                scheduled = history.events[scheduled_id - 1].activity_task_scheduled_event_attributes
+                if scheduled.activity_type.name == FIND_ACTION:
+                    return True
+    return False
 
 
 def copy_database(source: Path, target: Path) -> None:
@@ -143,12 +162,14 @@ async def test_only_calls_that_need_a_row_wait_for_the_database(settings: Settin
     async with application(settings, audit_database=dsn(postgresql.port), recovery_seconds=120) as shop:
         holder = await paused(shop, "seat:a")
         postgresql.cut()
-        waiting = asyncio.gather(run(shop, "seat:b"), run(shop, "buy:ink"))
+        waiting = asyncio.gather(run(shop, "seat:b"), run(shop, "buy:ink"), run(shop, "refund:order"))
 
         await run(shop, "note:hello")
         saga = (await holder.ainvoke(None, THREAD)).report
         client = await shop.client()
         await client.get_workflow_handle(saga.id).result()
+        # The outage outlasts the retries of any single activity.
+        await until(lambda: has_failed_lookup(client))
         assert effects == ["a", "hello"]
         postgresql.heal()
         await waiting
@@ -157,7 +178,7 @@ async def test_only_calls_that_need_a_row_wait_for_the_database(settings: Settin
             return not await queue_of(client, "seat:a")
 
         await until(is_released)
-    assert sorted(effects) == ["a", "b", "hello", "ink"]
+    assert sorted(effects) == ["a", "b", "hello", "ink", "order"]
 
 
 async def test_a_backup_that_lacks_only_a_lock_is_noticed(settings: Settings, tmp_path: Path) -> None:
