@@ -52,7 +52,8 @@ class Meter:
         This misses what is no schedule, and is rarer than the window. The schedules don't run afterwards.
         """
         await self.read()
-        schedules = [self.client.get_schedule_handle(listed.id) async for listed in await self.client.list_schedules()]
+        listed = [self.client.get_schedule_handle(entry.id) async for entry in await self.client.list_schedules()]
+        schedules = [handle for handle in listed if not (await handle.describe()).schedule.state.paused]
         for schedule in schedules:
             await _postpone(schedule)
         await self.read()
