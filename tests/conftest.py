@@ -56,6 +56,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[REAL_TEMPORAL] = "1"
     if config.getoption("--production"):
         os.environ[PRODUCTION] = "1"
+        config.pluginmanager.import_plugin("tests.support.servers.production_option")
     settings.load_profile("full" if config.getoption("--full") else "ci")
     if config.getoption("--hypothesis-seed") is None:
         # The gate must judge a commit, and not its luck; new seeds belong to the long runs. The seed is chosen here

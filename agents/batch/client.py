@@ -52,7 +52,7 @@ from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.errors import AuditError, IdempotencyError
 from countermand.saga.model.ids import BATCH, BATCH_QUEUE, RESERVED
 from countermand.saga.model.types import Principal
-from countermand.saga.recovery.namespace_database import check_same_database
+from countermand.saga.recovery.namespace_database import register_database
 from countermand.saga.recovery.stuck import StuckCause, why_stuck
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -138,7 +138,7 @@ async def start(
         LinesAlreadyExecuted: Corrected lines already had their effects.
         DuplicateLines: Another batch has one of the lines to queue; see ``BatchSettings.refuse_duplicates``.
     """
-    await check_same_database(client)
+    await register_database(client)
     if await ownership_of_session(client, batch_id):
         # The sagas of both are found by this name.
         raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")
@@ -187,7 +187,7 @@ async def resume(
         BatchNotFound: There is none.
         BatchConflict: A restore has stopped it, or another batch has taken one of its lines meanwhile.
     """
-    await check_same_database(client)
+    await register_database(client)
     known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry), IS_QUEUED_BUT_CANCELLED)
     await _run_unless_restored(known.stored)
     settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
@@ -239,7 +239,7 @@ async def _wake(client: Client, state: BatchState) -> None:
 @retried_on_conflict
 async def pause(client: Client, batch_id: str, reason: str = "by an operator") -> None:
     """Start no more lines; running lines continue. An unknown batch is ignored."""
-    await check_same_database(client)
+    await register_database(client)
     with suppress(BatchNotFound):
         batch = await load_batch(client, batch_id)
         await batch.save(command=lambda state: state.interrupted(reason))

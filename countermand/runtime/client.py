@@ -42,6 +42,7 @@ async def connect(
     conversations: Interceptor | None = None,
     patience: float = 0.0,
     runtime: Runtime | None = None,
+    is_restoring: bool = False,
 ) -> Client:
     """Connect a client for sagas.
 
@@ -56,10 +57,12 @@ async def connect(
         conversations: The ``ConversationStore``, for a client without the plugin that chats.
         patience: Seconds to keep trying, for a process that may start before its server.
         runtime: For a worker that serves metrics, or has a log; by default the client has neither.
+        is_restoring: Accept a database that is not yet the namespace's.
 
     Raises:
         TemporalUnreachable: Nothing responds at the address, the API key is rejected, or the namespace does not exist.
         EncryptionError: There is no payload key, and the settings don't allow that.
+        WrongDatabase: The client has ``tools``, and would read their steps from the wrong database.
     """
     settings = settings or Settings()
     # The user's TEMPORAL_* variables are for a real cluster. Its TLS would make a connection to these servers fail.
@@ -86,8 +89,14 @@ async def connect(
                 raise
             await asyncio.sleep(_RETRY_AFTER)
         else:
-            _check_encrypted(client, endpoints, settings)
-            return client
+            break
+
+    _check_encrypted(client, endpoints, settings)
+    if tools is not None and not is_restoring:
+        from countermand.saga.recovery.namespace_database import check_same_database  # noqa: PLC0415 - it loads SQL
+
+        await check_same_database(client)
+    return client
 
 
 def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:

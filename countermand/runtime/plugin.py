@@ -46,7 +46,7 @@ from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import AuditWriter, SagaRecordStore
 from countermand.saga.recovery.completion_delivery import deliver_completion, hold_late_result
 from countermand.saga.recovery.janitor import sweep_activity, sweeping
-from countermand.saga.recovery.namespace_database import check_same_database
+from countermand.saga.recovery.namespace_database import register_database
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.job import (
@@ -245,7 +245,7 @@ class CountermandPlugin(SimplePlugin):
     async def check_database(self, client: Client) -> None:
         """Raise ``CountermandError`` if the namespace uses another database. Each worker does this before it polls."""
         if client.namespace not in self._checked_namespaces:
-            await check_same_database(client)
+            await register_database(client)
             self._checked_namespaces.add(client.namespace)
 
     @override

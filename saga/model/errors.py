@@ -393,6 +393,16 @@ class NoDatabase(CountermandError):
         super().__init__("this needs the audit log's database: pass audit= to CountermandPlugin")
 
 
+class WrongDatabase(CountermandError):
+    """This process has another database than the workers of its namespace."""
+
+    def __init__(self, namespace: str) -> None:
+        super().__init__(
+            f"the namespace {namespace!r} keeps its locks and records in another database: give all its processes the "
+            "same COUNTERMAND_AUDIT_DATABASE; if that database is lost, stop them and run 'countermand admin restore'"
+        )
+
+
 class AuditLogRewound(AuditError):
     """The database of the audit log and the records has gone back in time, as after a restore that was not declared.
 

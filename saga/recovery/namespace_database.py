@@ -18,7 +18,7 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import if_found
-from countermand.saga.model.errors import CountermandError, NoDatabase
+from countermand.saga.model.errors import AuditError, NoDatabase, WrongDatabase
 from countermand.saga.records.shared_database import database_of
 
 _SCHEDULE = "countermand-database"
@@ -27,8 +27,8 @@ TEST_NAMESPACE = "countermand.test_namespace"
 """A key in the data of a namespace whose tests each have their own database."""
 
 
-async def check_same_database(client: Client) -> None:
-    """Raise ``CountermandError`` if the other processes of the client's namespace use another database.
+async def register_database(client: Client) -> None:
+    """Make the client's database that of its namespace. Raises ``WrongDatabase`` if that has another.
 
     A client without a database passes, since it refuses every call that needs one.
     """
@@ -37,11 +37,19 @@ async def check_same_database(client: Client) -> None:
     with suppress(NoDatabase):
         own = await database_of(client).epoch()
         if await _register(client, own) != own:
-            raise CountermandError(
-                f"the namespace {client.namespace!r} keeps its locks and limits in another database: give all its "
-                "processes the same COUNTERMAND_AUDIT_DATABASE; if that database is lost, stop them and run "
-                "'countermand admin restore'"
-            )
+            raise WrongDatabase(client.namespace)
+
+
+async def check_same_database(client: Client) -> None:
+    """Raise ``WrongDatabase`` if the client's namespace has another database. This writes nothing.
+
+    With the wrong one, an erasure would report success, and a revocation would find nothing to undo.
+    """
+    registered = await if_found(_registered_epoch(client))
+    # During an outage, a command that needs the database fails by itself, and the others must still work.
+    with suppress(AuditError):
+        if registered and registered != await database_of(client).stored_epoch():
+            raise WrongDatabase(client.namespace)
 
 
 async def adopt_database(client: Client) -> None:
@@ -50,7 +58,7 @@ async def adopt_database(client: Client) -> None:
     # The database that was backed up may still run at its old address. It keeps the old epoch, and so is refused.
     await database.end_epoch()
     await if_found(client.get_schedule_handle(_SCHEDULE).delete())
-    await check_same_database(client)
+    await register_database(client)
 
 
 async def _is_for_tests(client: Client) -> bool:
@@ -68,10 +76,14 @@ async def _register(client: Client, epoch: str) -> str:
     try:
         await client.create_schedule(_SCHEDULE, Schedule(action=never_started, spec=ScheduleSpec(), state=paused))
     except ScheduleAlreadyRunningError:
-        described = await client.get_schedule_handle(_SCHEDULE).describe()
-        return described.raw_description.schedule.action.start_workflow.workflow_id
+        return await _registered_epoch(client)
     except RPCError as error:
         # Temporal's time-skipping server has no schedules.
         if error.status is not RPCStatusCode.UNIMPLEMENTED:
             raise
     return epoch
+
+
+async def _registered_epoch(client: Client) -> str:
+    described = await client.get_schedule_handle(_SCHEDULE).describe()
+    return described.raw_description.schedule.action.start_workflow.workflow_id

@@ -201,7 +201,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     # No worker may run yet: it would continue the restored sagas, and repeat what they have done since the backup.
     servers = temporal_alone(settings) if settings.embedded else use_servers(settings)
     async with servers as endpoints:
-        client = await connect(endpoints, settings=settings, tools=tools)
+        client = await connect(endpoints, settings=settings, tools=tools, is_restoring=True)
         # On embedded servers, ``temporal_alone`` has already made sure of that.
         if not settings.embedded:
             await check_no_workers(client, endpoints.task_queue)

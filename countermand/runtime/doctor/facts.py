@@ -38,7 +38,7 @@ from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.temporal_queries import count_workers, if_found
-from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
+from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable, WrongDatabase
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
@@ -268,7 +268,7 @@ async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: Loc
     """Return the facts about Temporal, or the reason why it can't be used."""
     try:
         client = await connect(endpoints, settings=settings, tools=release.tools)
-    except (TemporalUnreachable, EncryptionError) as error:
+    except (TemporalUnreachable, EncryptionError, WrongDatabase) as error:
         return str(error)
 
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())

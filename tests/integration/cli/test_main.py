@@ -16,8 +16,8 @@ ALWAYS_JSON = {("batch", "report"), ("audit", "export"), ("audit", "prove")}
 
 
 def commands(app: App, *path: str) -> Iterator[tuple[str, ...]]:
-    """The words of every command, without groups."""
-    names = [name for name in app if name not in GLOBAL_FLAGS]
+    """The words of every command that the help shows, without groups."""
+    names = [name for name in app if name not in GLOBAL_FLAGS and app[name].show]
     for name in names:
         yield from commands(app[name], *path, name)
     if path and not names:

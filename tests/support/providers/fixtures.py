@@ -2,8 +2,7 @@
 
 import os
 import uuid
-from collections.abc import AsyncGenerator, Generator
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator
 
 import pytest
 from temporalio.client import Client
@@ -19,20 +18,16 @@ from tests.support.own_graphs import PRODUCTION
 from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import DemoEnv, replay_all
 from tests.support.sagas.histories import check_protocol
-from tests.support.servers import production_option
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _production_servers(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
-    is_wanted = os.environ.get(PRODUCTION)
-    with production_option.running(tmp_path_factory.mktemp("production")) if is_wanted else nullcontext():
-        yield
 
 
 @pytest.fixture(scope="session")
 async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory."""
-    connect = production_option.temporal_local if os.environ.get(PRODUCTION) else servers.temporal_local
+    connect = servers.temporal_local
+    if os.environ.get(PRODUCTION):
+        from tests.support.servers import production_option  # noqa: PLC0415 - it needs the extra "postgres"
+
+        connect = production_option.temporal_local
     async with connect(PlansPlugin(toolset)) as client:
         yield client
 

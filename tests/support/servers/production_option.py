@@ -8,11 +8,11 @@ import os
 import uuid
 from collections.abc import AsyncGenerator, Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 from datetime import timedelta
-from pathlib import Path
 
 import psycopg
+import pytest
 from anyio.from_thread import start_blocking_portal
 from temporalio.client import Client
 from temporalio.plugin import SimplePlugin
@@ -31,9 +31,10 @@ _TEMPORAL_HOST = "TEST_PRODUCTION_TEMPORAL"
 _DATABASE_PORT = "TEST_PRODUCTION_DATABASE"
 
 
-@contextmanager
-def running(folder: Path) -> Generator[None]:
+@pytest.fixture(scope="session", autouse=True)
+def _production_servers(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     """Run the servers. Their proxies get a thread, because a sync test blocks the tests' event loop."""
+    folder = tmp_path_factory.mktemp("production")
     with (
         start_blocking_portal() as portal,
         portal.wrap_async_context_manager(managed_temporal(folder, has_operator_api=True)) as temporal,

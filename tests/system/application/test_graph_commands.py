@@ -18,7 +18,6 @@ import pytest
 from temporalio.client import Client
 
 from countermand import CountermandPlugin, Settings, Toolset
-from countermand.agents.batch.client import handle_of
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
@@ -27,20 +26,26 @@ from countermand.runtime.worker_versioning import current_build
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.saga.recovery.janitor import full_sweep
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.testing.servers import until
 from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for
 from tests.support.servers.builds import PATH, activate, adopt
+from tests.support.servers.namespaces import new_namespace
 from tests.support.servers.redis_servers import free_port
 
 
 @pytest.fixture
 def commands(temporal_local: Client, tmp_path: Path) -> Commands:
+    return project_on(temporal_local, tmp_path)
+
+
+def project_on(client: Client, tmp_path: Path) -> Commands:
     shutil.copy(Path(__file__).with_name("served_app.py"), tmp_path / "app.py")
     (tmp_path / "langgraph.json").write_text(json.dumps({"graphs": {"travel": "./app.py:agent"}}))
     (tmp_path / "state").mkdir(mode=0o700)
-    return Commands(tmp_path / "state", settings_for(temporal_local, tmp_path / "state").environment)
+    return Commands(tmp_path / "state", settings_for(client, tmp_path / "state").environment)
 
 
 def booked(folder: Path) -> list[str]:
@@ -79,8 +84,12 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
 
 
 async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
-    commands: Commands, temporal_local: Client, tmp_path: Path
+    temporal_local: Client, tmp_path: Path
 ) -> None:
+    # In the shared namespace, later tests would run the lines that remain.
+    client = await new_namespace(temporal_local, retention=timedelta(days=7))
+    await register_search_attributes(client)
+    commands = project_on(client, tmp_path)
     (tmp_path / "many.csv").write_text("text\n" + "".join(f"seat{number}\n" for number in range(5000)))
 
     def processes() -> set[str]:
@@ -89,15 +98,11 @@ async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
     async def both_have_booked() -> bool:
         return len(processes()) == 2
 
-    batch = uuid.uuid4().hex
-    running = await commands.start_reading(
-        "batch", "run", "many.csv", f"--batch={batch}", "--workers=2", "--concurrency=2"
-    )
+    running = await commands.start_reading("batch", "run", "many.csv", "--workers=2", "--concurrency=2")
     await until(both_have_booked)
     running.kill()
     # The other worker has the command's standard error open until it ends.
     await running.communicate()
-    await handle_of(temporal_local, batch).terminate("no later test should run its lines")
 
 
 async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 from rich.text import Text
 from temporalio.client import Client
+from temporalio.service import RPCError
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import (
@@ -79,6 +80,7 @@ from countermand.cli.terminal.console import (
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import JsonObject, Principal
 
@@ -389,7 +391,7 @@ class _BatchWatcher:
             resume = resume_command(self.batch, settings)
             graph = settings.graph
             if not exit_requested():
-                await batches.pause(self.client, self.batch, "by Ctrl-C")
+                await self._pause_after_ctrl_c()
                 note = f"batch {self.batch} is paused, and starts no more lines. To continue: {resume}"
             elif graph.task_queue:
                 # The graph is the user's own, and this process may be the only one that serves it.
@@ -398,6 +400,13 @@ class _BatchWatcher:
                 note = f"batch {self.batch} continues in the background: see 'countermand batch status {self.batch}'"
             stderr().print(note, soft_wrap=True)
             raise
+
+    async def _pause_after_ctrl_c(self) -> None:
+        try:
+            await batches.pause(self.client, self.batch, "by Ctrl-C")
+        except (AuditError, RPCError) as error:
+            advice = f"any worker of its graph continues it, until 'countermand batch pause {self.batch}' succeeds"
+            raise CountermandError(f"batch {self.batch} could not be paused ({error}): {advice}") from error
 
     async def serve_and_show(self, selected: SelectedGraph | None, workers: ExtraWorkers) -> int:
         """Serve the batch's graph if the command has one, and ``show`` the batch.

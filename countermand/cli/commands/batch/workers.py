@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from countermand.cli.options.graphs import GraphChoice, SelectedGraph, load_selected_graph
-from countermand.cli.terminal.console import USAGE, CommandError
+from countermand.cli.terminal.console import USAGE, CommandError, stderr
 from countermand.cli.terminal.interruption import at_exit
 
 
@@ -40,7 +40,14 @@ class ExtraWorkers:
             worker = subprocess.Popen(  # noqa: S603 - our own command
                 command, stdin=subprocess.PIPE, stdout=sys.stderr, start_new_session=True
             )
-            at_exit.enter_context(worker)
+            at_exit.callback(_stop, worker)
+
+
+def _stop(worker: subprocess.Popen[bytes]) -> None:
+    """Close a worker's input, wait for its end, and say so if it has failed."""
+    worker.communicate()
+    if worker.returncode:
+        stderr().print(f"The worker process {worker.pid} has ended with code {worker.returncode}.", style="yellow")
 
 
 def serve(*, graph: GraphChoice = None) -> None:

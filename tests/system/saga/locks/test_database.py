@@ -89,14 +89,18 @@ def application(settings: Settings, name: str = "shop", **changes: object) -> Co
     return Countermand(seat, buy, note, refund, name=name, settings=settings.model_copy(update=changes))
 
 
-async def declare_restore(settings: Settings) -> None:
+def commands_with(settings: Settings) -> Commands:
     variables = {
         "COUNTERMAND_TEMPORAL_HOST": str(settings.temporal_host),
         "COUNTERMAND_NAMESPACE": settings.namespace,
         "COUNTERMAND_REDIS_URL": NO_REDIS,
         "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
     }
-    ended = await Commands(settings.state_folder, variables).run("admin", "restore")
+    return Commands(settings.state_folder, variables)
+
+
+async def declare_restore(settings: Settings) -> None:
+    ended = await commands_with(settings).run("admin", "restore")
     assert ended.code == 0, ended
 
 
@@ -225,6 +229,9 @@ async def test_another_database_is_refused_until_it_is_declared(
     with pytest.raises(CountermandError, match="in another database"):
         async with application(other) as mistaken:
             await run(mistaken, "seat:a")
+    for words in ("admin forget ada", "batch status b", "saga revoke --batch b --dry-run", "saga list", "doctor"):
+        refused = await commands_with(other).run(*words.split())
+        assert (refused.code, "another database" in refused.out + refused.err) == (1, True), refused
     await declare_restore(other)
 
     async with application(other, recovery_seconds=0.2) as moved:
