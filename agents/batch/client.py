@@ -37,6 +37,7 @@ from countermand.agents.batch.store import (
     BatchNotFound,
     StoredBatch,
     load_batch,
+    no_check,
     retried_on_conflict,
 )
 from countermand.agents.batch.workflow import WAKE, BatchWorkflow
@@ -119,6 +120,7 @@ async def start(
     *,
     task_queue: str,
     retry: Collection[TurnOutcome] = (),
+    again: bool = False,
 ) -> bool:
     """Run a file as a batch; no line takes effect twice. Returns whether any line was left to run.
 
@@ -132,6 +134,7 @@ async def start(
         settings: How they are run.
         task_queue: The task queue of the batch and its sagas; see ``queue_of_batches``.
         retry: Lines with these outcomes run again even if they are unchanged.
+        again: Queue lines that another batch has. A later retry is still checked.
 
     Raises:
         BatchConflict: The batch is running with other lines, or would have too many.
@@ -161,7 +164,7 @@ async def start(
         )
 
     items = [item.retried_after(retry) for item in items]
-    check = await duplicate_check(batch, items, settings)
+    check = no_check if again else await duplicate_check(batch, items, settings)
     state = await batch.save(batch.changes(items), lambda state: state.resumed(settings, task_queue), check)
     await cancel_sagas(client, items)
     if (task_queue, settings.principal) != (batch.state.task_queue, batch.state.settings.principal):
@@ -198,7 +201,7 @@ async def resume(
             known.stored.changes(items), lambda state: state.resumed(settings, state.task_queue), check
         )
     except DuplicateLines as duplicates:
-        advice = f"run the file without them, with --batch {batch_id}; nothing was started"
+        advice = f"run its file with --batch {batch_id}, without them or with --again; nothing was started"
         raise BatchConflict(f"{duplicates}: {advice}") from duplicates
     await _wake(client, state)
     return state.has_work

@@ -62,7 +62,7 @@ async def connect(
     Raises:
         TemporalUnreachable: Nothing responds at the address, the API key is rejected, or the namespace does not exist.
         EncryptionError: There is no payload key, and the settings don't allow that.
-        WrongDatabase: The client has ``tools``, and would read their steps from the wrong database.
+        WrongDatabase: The client would read steps or conversations from another database than its namespace's.
     """
     settings = settings or Settings()
     # The user's TEMPORAL_* variables are for a real cluster. Its TLS would make a connection to these servers fail.
@@ -92,10 +92,9 @@ async def connect(
             break
 
     _check_encrypted(client, endpoints, settings)
-    if tools is not None and not is_restoring:
-        from countermand.saga.recovery.namespace_database import check_same_database  # noqa: PLC0415 - it loads SQL
-
-        await check_same_database(client)
+    reads_database = tools is not None or conversations is not None
+    if reads_database and not is_restoring:
+        await _check_database(client, settings)
     return client
 
 
@@ -106,6 +105,13 @@ def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
     # These interceptors only carry the objects: a client has no other place for them.
     carried = [ToolsetInterceptor(tools), databases.open_records(settings), databases.open_shared_database(settings)]
     return SimplePlugin("countermand.Toolset", interceptors=carried)
+
+
+async def _check_database(client: Client, settings: Settings) -> None:
+    from countermand.runtime.databases import log_location  # noqa: PLC0415 - other clients start faster without SQL
+    from countermand.saga.recovery.namespace_database import check_same_database  # noqa: PLC0415
+
+    await check_same_database(client, log_location(settings))
 
 
 def _check_encrypted(client: Client, endpoints: ServerEndpoints, settings: Settings) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
-from sqlalchemy import Connection, Engine, delete, select, text
+from sqlalchemy import Connection, Engine, delete, text
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.audit.database import NamespaceRow
@@ -69,11 +69,6 @@ class SharedDatabase(Interceptor):
     async def epoch(self) -> str:
         """A random id of the namespace's rows in this database, which lasts until a restore is declared."""
         return await self.write(self._lock_namespace)
-
-    async def stored_epoch(self) -> str | None:
-        """The epoch, or None if the namespace has no rows here. It is read even if the database has lost writes."""
-        query = select(NamespaceRow.epoch).filter_by(name=self.namespace)
-        return await replace(self, watermarks=None).read(lambda connection: connection.scalar(query))
 
     async def end_epoch(self) -> None:
         """Let all machines write again, although the database has lost some of their writes."""

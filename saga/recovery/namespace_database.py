@@ -4,8 +4,11 @@ The first worker of a namespace writes its database's epoch into a paused Tempor
 needs no worker and does not expire. Unlike the namespace's own data, it needs no administrator's rights.
 """
 
+import asyncio
 from contextlib import suppress
+from pathlib import Path
 
+from sqlalchemy import inspect, select
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import (
     Client,
@@ -17,9 +20,11 @@ from temporalio.client import (
 )
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.audit.database import LOG_SCHEMA, NamespaceRow
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.errors import AuditError, NoDatabase, WrongDatabase
 from countermand.saga.records.shared_database import database_of
+from countermand.saga.storage.database import is_missing_file, open_database, reading
 
 _SCHEDULE = "countermand-database"
 
@@ -40,7 +45,7 @@ async def register_database(client: Client) -> None:
             raise WrongDatabase(client.namespace)
 
 
-async def check_same_database(client: Client) -> None:
+async def check_same_database(client: Client, database: str | Path) -> None:
     """Raise ``WrongDatabase`` if the client's namespace has another database. This writes nothing.
 
     With the wrong one, an erasure would report success, and a revocation would find nothing to undo.
@@ -48,8 +53,22 @@ async def check_same_database(client: Client) -> None:
     registered = await if_found(_registered_epoch(client))
     # During an outage, a command that needs the database fails by itself, and the others must still work.
     with suppress(AuditError):
-        if registered and registered != await database_of(client).stored_epoch():
+        if registered and registered != await asyncio.to_thread(_stored_epoch, database, client.namespace):
             raise WrongDatabase(client.namespace)
+
+
+def _stored_epoch(database: str | Path, namespace: str) -> str | None:
+    """Read a namespace's epoch, if it has one here. Unlike a writer, this neither creates nor migrates any table."""
+    if is_missing_file(database):
+        return None
+    engine = open_database(database, LOG_SCHEMA, create=False)
+    try:
+        with reading(engine) as connection:
+            if not inspect(connection).has_table(NamespaceRow.__tablename__):
+                return None
+            return connection.scalar(select(NamespaceRow.epoch).filter_by(name=namespace))
+    finally:
+        engine.dispose()
 
 
 async def adopt_database(client: Client) -> None:

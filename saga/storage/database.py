@@ -61,6 +61,12 @@ def open_database(where: str | Path, schema: VersionedSchema, *, create: bool) -
     return engine
 
 
+def is_missing_file(where: str | Path) -> bool:
+    """Whether a path or URL names a SQLite database that does not exist."""
+    url = _url_of(where)
+    return url.get_backend_name() == "sqlite" and not Path(url.database or "").exists()
+
+
 def _url_of(where: str | Path) -> URL:
     text = str(where)
     try:

@@ -123,7 +123,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     file = file.rename(file.with_stem("fixed"))
     refused = await commands.run("batch", "run", str(file))
     assert refused.code == 2
-    assert f"batch {placed} also has 2 lines of this file (a, b): use --batch {placed} to run only" in refused.err
+    assert f"batch {placed} also has 2 lines of this file (a, b): remove them, use --again" in refused.err
 
     await embedded_world.fault("cloud.create_cluster", "slow", delay_s=1.0)
     driver = await commands.start("batch", "run", str(file), "--batch", placed)

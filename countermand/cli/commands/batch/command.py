@@ -208,19 +208,20 @@ async def run(
             graph_option=graph_option(graph),
             principal=owner,
             options=options_of(selected.settings),
+            refuse_duplicates=True,
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
-        start = partial(batches.start, client, name, read.lines, task_queue=queue, retry=options.retry)
+        start = partial(batches.start, client, name, read.lines, settings, task_queue=queue, retry=options.retry)
         storing = f"storing {len(read.lines):,} lines"
         async with watch.pausing_if_interrupted(settings):
             try:
                 # An edited or renamed file gets another batch id by default, so its lines would take effect again.
                 with _showing_progress(storing):
-                    await start(settings.model_copy(update={"refuse_duplicates": not again}))
+                    await start(again=again)
             except DuplicateLines as duplicates:
                 _confirm_duplicates(file, duplicates, as_json=json_output)
                 with _showing_progress(storing):
-                    await start(settings)
+                    await start(again=True)
             except LinesAlreadyExecuted as error:
                 # A corrected file has changed lines that may already have had their effects.
                 _report_invalid(file, error.refused, as_json=json_output)
@@ -516,7 +517,7 @@ def _confirm_duplicates(file: str, duplicates: DuplicateLines, *, as_json: bool)
     can_ask = sys.stdin.isatty() and not as_json
     if can_ask and _yes(f"{file}: {duplicates}. Place them again?"):
         return
-    advice = f"use --batch {duplicates.batch} to run only the others, or --again to run all"
+    advice = f"remove them, use --again to run all, or use --batch {duplicates.batch} to replace that batch's file"
     raise CommandError(f"{file}: {duplicates}: {advice}; nothing was done", USAGE)
 
 

@@ -63,12 +63,12 @@ def execute(shop: Shop, script: str) -> None:
         database.executescript(script)
 
 
-async def store(shop: Shop, lines: list[BatchLine], batch: str | None = None) -> bool:
+async def store(shop: Shop, lines: list[BatchLine], batch: str | None = None, *, again: bool = False) -> bool:
     """Start a batch, but no worker for it."""
     settings = BatchSettings(graph=shop.graph, concurrency=2, refuse_duplicates=True)
     queue = batches.queue_of_batches(shop.sagas.task_queue)
     client = await shop.client()
-    return await batches.start(client, batch or shop.batch, lines, settings, task_queue=queue)
+    return await batches.start(client, batch or shop.batch, lines, settings, task_queue=queue, again=again)
 
 
 async def lose_a_dispatch(shop: Shop) -> None:
@@ -108,7 +108,7 @@ async def test_a_paused_batch_blocks_its_lines_until_it_is_cancelled(shop: Shop)
 async def test_a_line_is_neither_retried_nor_corrected_to_what_another_batch_has_taken(shop: Shop) -> None:
     failing = lines_of({"a": "fail tea"})
     corrected = lines_of({"a": "ok tea"})
-    await store(shop, failing)
+    await store(shop, failing, again=True)
     await finish(shop)
     await shop.stop_worker()
     await store(shop, failing, "retried")

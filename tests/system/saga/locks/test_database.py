@@ -229,14 +229,24 @@ async def test_another_database_is_refused_until_it_is_declared(
     with pytest.raises(CountermandError, match="in another database"):
         async with application(other) as mistaken:
             await run(mistaken, "seat:a")
-    for words in ("admin forget ada", "batch status b", "saga revoke --batch b --dry-run", "saga list", "doctor"):
-        refused = await commands_with(other).run(*words.split())
-        assert (refused.code, "another database" in refused.out + refused.err) == (1, True), refused
     await declare_restore(other)
 
     async with application(other, recovery_seconds=0.2) as moved:
         assert "seat:a is still in use" in await run(moved, "seat:a")
     assert effects == ["a"]
+
+
+async def test_commands_with_another_database_are_refused_and_leave_it_alone(
+    settings: Settings, client: Client, tmp_path: Path
+) -> None:
+    mistaken = commands_with(settings_for(client, tmp_path / "other"))
+    async with application(settings) as shop:
+        await shop.client()
+
+    for words in ("admin forget ada", "batch status b", "saga revoke --batch b --dry-run", "cache serve", "doctor"):
+        refused = await mistaken.run(*words.split())
+        assert (refused.code, "another database" in refused.out + refused.err) == (1, True), refused
+    assert not (tmp_path / "other" / "audit.db").exists()
 
 
 async def test_the_original_of_a_database_that_was_restored_elsewhere_is_refused(
