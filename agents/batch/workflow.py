@@ -14,7 +14,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.batch.dispatch import DISPATCH, DispatchResponse, DispatchedLine, DispatchRequest
+from countermand.agents.batch.dispatch import DISPATCH, DispatchedLine, DispatchRequest, DispatchResponse
 from countermand.agents.batch.outcomes import LineOutcome, line_outcome_of
 from countermand.agents.batch.store import BatchNotFound
 from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnResult, result_of_turn
