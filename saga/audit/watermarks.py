@@ -119,6 +119,7 @@ class WatermarkStore:
         make_private_folder(self._folder)
         # Renamed once it is complete, since another process may read it at any time.
         new = self._folder / uuid.uuid4().hex
+        new.touch(mode=0o600)
         new.write_bytes(content)
         new.replace(self._folder / name)
 
