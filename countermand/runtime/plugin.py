@@ -243,7 +243,7 @@ class CountermandPlugin(SimplePlugin):
         return _pass_through([name_in_sandbox(module) for module in modules], runner)
 
     async def check_database(self, client: Client) -> None:
-        """Raise ``CountermandError`` if the namespace uses another database. Each worker does this before it polls."""
+        """Raise ``WrongDatabase`` if the namespace uses another database. Each worker does this before it polls."""
         if client.namespace not in self._checked_namespaces:
             await register_database(client)
             self._checked_namespaces.add(client.namespace)

@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import sys
 import uuid
 from collections.abc import AsyncGenerator
@@ -83,22 +84,36 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 
-async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
-    temporal_local: Client, tmp_path: Path
-) -> None:
-    # In the shared namespace, later tests would run the lines that remain.
+@pytest.fixture
+async def long_batch(temporal_local: Client, tmp_path: Path) -> Commands:
+    """A project with ``many.csv``. It has its own namespace, so that no later test runs the lines that remain."""
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
     await register_search_attributes(client)
-    commands = project_on(client, tmp_path)
     (tmp_path / "many.csv").write_text("text\n" + "".join(f"seat{number}\n" for number in range(5000)))
+    return project_on(client, tmp_path)
 
+
+async def test_ctrl_c_says_so_if_it_can_not_pause_the_batch(long_batch: Commands, tmp_path: Path) -> None:
+    running = await long_batch.start_reading("batch", "run", "many.csv", "--concurrency=1")
+    await until(lambda: asyncio.to_thread(booked, tmp_path))
+    with closing(sqlite3.connect(tmp_path / "state" / "audit.db", timeout=30)) as database:
+        database.execute("ALTER TABLE countermand_namespaces RENAME TO unavailable")
+
+    running.send_signal(signal.SIGINT)
+
+    assert "could not be paused" in str(await running.communicate())
+
+
+async def test_the_workers_of_a_batch_share_its_lines_and_end_with_its_command(
+    long_batch: Commands, tmp_path: Path
+) -> None:
     def processes() -> set[str]:
         return {file.read_text() for file in tmp_path.glob("*.booked")} - {""}
 
     async def both_have_booked() -> bool:
         return len(processes()) == 2
 
-    running = await commands.start_reading("batch", "run", "many.csv", "--workers=2", "--concurrency=2")
+    running = await long_batch.start_reading("batch", "run", "many.csv", "--workers=2", "--concurrency=2")
     await until(both_have_booked)
     running.kill()
     # The other worker has the command's standard error open until it ends.
