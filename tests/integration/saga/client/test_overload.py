@@ -8,7 +8,8 @@
 import asyncio
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from datetime import timedelta
 from itertools import pairwise
@@ -34,9 +35,10 @@ from countermand import (
     ToolRefused,
     compensable,
 )
+from countermand.saga.client.admission import AdmissionPermit
 from countermand.saga.model.activity_inputs import StepInput
 from countermand.testing.harness import ToolInterceptor
-from tests.support.own_graphs import Desk, Obedient, simulated_settings, with_deadline
+from tests.support.own_graphs import THREAD, Desk, Obedient, simulated_settings, with_deadline
 
 DEADLINE = 30
 MORE_THAN_A_LOOPS_THREADS = 33
@@ -111,27 +113,42 @@ async def test_all_calls_for_a_lock_that_is_kept_are_refused(sagas: Countermand)
     assert desk.made == ["all"]
 
 
+@asynccontextmanager
+async def all_permits_taken(sagas: Countermand) -> AsyncGenerator[None]:
+    """Hold every admission permit, as requests do that Temporal has yet to accept.
+
+    A burst would not do: a fast server accepts its requests as quickly as they are made, and then none waits.
+    """
+    engine = sagas._running_engine()  # pyright: ignore[reportPrivateUsage]
+    permits: list[AdmissionPermit] = []
+
+    async def take_all() -> None:
+        with suppress(Overloaded):
+            while True:
+                permits.append(await engine.admission.enter(is_new=True))
+
+    async def release_all() -> None:
+        for permit in permits:
+            permit.release()
+
+    await asyncio.wrap_future(engine.submit(take_all()))
+    yield
+    await asyncio.wrap_future(engine.submit(release_all()))
+
+
 async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_path: Path) -> None:
     desk = Desk()
     impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
 
-    # Only calls that arrive together have to wait.
-    all_have_started = asyncio.Barrier(60)
-
-    async def order(what: str) -> None:
-        async with sagas.transaction():
-            await all_have_started.wait()
-            await desk.book.ainvoke({"what": what})
-
     async with Countermand(settings=impatient) as sagas:
-        endings = await at_once(60, order)
-        turned_away = [number for number, ending in enumerate(endings) if isinstance(ending, Overloaded)]
-        assert turned_away, endings
-        assert len(desk.made) == endings.count(None) == 60 - len(turned_away)
+        async with all_permits_taken(sagas):
+            with pytest.raises(Overloaded):
+                await buy(sagas, desk.book, "seat")
+        assert desk.made == []
 
-        await buy(sagas, desk.book, f"seat {turned_away[0]:03}")
+        await buy(sagas, desk.book, "seat")
 
-    assert desk.made.count(f"seat {turned_away[0]:03}") == 1
+    assert desk.made == ["seat"]
 
 
 async def test_a_run_with_an_effect_is_never_turned_away_from_a_lock(tmp_path: Path) -> None:
@@ -163,18 +180,14 @@ async def test_a_thread_whose_call_was_turned_away_can_go_on(tmp_path: Path, aga
 
     async with Countermand(settings=impatient) as sagas:
         agent: Any = sagas.wrap(create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
-        endings = await at_once(60, lambda name: agent.ainvoke({"messages": ["book:seat"]}, thread_named(name)))
-        number, *_ = (number for number, ending in enumerate(endings) if isinstance(ending, Overloaded))
-        booked = len(desk.booked)
-        messages = (await agent.ainvoke(again, thread_named(f"seat {number:03}")))["messages"]
+        async with all_permits_taken(sagas):
+            with pytest.raises(Overloaded):
+                await agent.ainvoke({"messages": ["book:seat"]}, THREAD)
+        messages = (await agent.ainvoke(again, THREAD))["messages"]
 
-    assert len(desk.booked) == booked + 1
+    assert desk.made == desk.booked == ["seat"]
     for message, following in pairwise(messages):
         assert bool(getattr(message, "tool_calls", None)) == (following.type == "tool")
-
-
-def thread_named(name: str) -> dict[str, object]:
-    return {"configurable": {"thread_id": name}}
 
 
 async def test_chats_are_turned_away_with_nothing_done(tmp_path: Path) -> None:
@@ -183,15 +196,14 @@ async def test_chats_are_turned_away_with_nothing_done(tmp_path: Path) -> None:
 
     async with Countermand(desk.book, settings=impatient) as sagas:
         served = sagas.serve(desk.agent("book:seat"), name="box-office")
+        async with all_permits_taken(sagas):
+            with pytest.raises(Overloaded):
+                await sagas.chat(served).asay("A seat")
+        assert desk.made == []
 
-        async def run(what: str) -> object:
-            return (await sagas.chat(served).asay(what)).ending
+        await sagas.chat(served).asay("A seat")
 
-        endings = await at_once(40, run)
-
-    turned_away = [ending for ending in endings if isinstance(ending, Overloaded)]
-    assert turned_away
-    assert len(desk.made) == endings.count("committed") == 40 - len(turned_away)
+    assert desk.made == desk.booked == ["seat"]
 
 
 @pytest.mark.real_temporal
