@@ -377,7 +377,7 @@ class Settings(BaseSettings):
     )
     record_runs: bool = Field(
         default=False,
-        description="Keep the input, model answers and tool results of each saga of a graph, to make tests of them.",
+        description="Keep the input, model answers and tool results of each run of a graph, to make tests of them.",
     )
     oidc_issuer: Annotated[str, AfterValidator(_issuer)] = Field(
         default="", description="The OpenID Connect provider that signs users in, exactly as its tokens name it."

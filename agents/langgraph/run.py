@@ -19,10 +19,12 @@ from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import Any, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.constants import END
 from langgraph.errors import GraphDrained
 from langgraph.types import Interrupt
@@ -43,6 +45,7 @@ from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
 from countermand.agents.langgraph.tracking.tasks import TaskTracker, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
+from countermand.agents.langgraph.transaction.run_recorder import never_failing
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
@@ -182,6 +185,8 @@ class WrappedGraphRun:
             await self._continue_served(transaction.served, caller)
 
         origin = await resolver.read_origin(caller) if resolver else None
+        if self._recorder and origin:
+            self._recorder.recorded.starts_conversation = origin.is_named
         # A block has looked up its key when it was entered.
         if self.owns:
             self.repeated = await self._deduplicator.first_result(origin, caller)
@@ -268,7 +273,7 @@ class WrappedGraphRun:
         if self.owns:
             await self._mark_end(None, caller)
             await self.transaction.save(pause=True)
-            await self._save_recording()
+            await self._save_recording(None, caller)
         # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
         # count: it is raised again at once, while the answered tasks are still at work.
         unanswered = self._resolver.claim.left_unanswered if self._resolver else set[str]()
@@ -473,9 +478,7 @@ class WrappedGraphRun:
 
     async def _finish(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished:
         finished = await finish(self.transaction, error if is_failure(error) else None, caller)
-        # A run without a saga is not recorded, unless it has paused: its saga may begin once it is resumed.
-        if finished.report or finished.paused:
-            await self._save_recording()
+        await self._save_recording(error, caller)
         if finished.report is None:
             return finished
 
@@ -486,12 +489,27 @@ class WrappedGraphRun:
             logger.warning("saga %s: %s", finished.report.id, finished.details)
         return finished
 
-    async def _save_recording(self) -> None:
+    async def _save_recording(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        """Add the run to its conversation's recording, unless it was rejected or has only repeated an earlier one."""
+        recorder = self._recorder
+        if recorder is None or not self.tracker.has_begun:
+            return
         transaction = self.transaction
-        if self._recorder is not None and not self._is_repeat:
-            # The engine has its checkpoints once it has connected.
-            await transaction.engine.client()
-            await self._recorder.save(transaction.engine.checkpoints, transaction.saga_client.id)
+        run = recorder.recorded
+        with never_failing():
+            recorder.end(None if self._root.interrupted else self.tracker.output, self._root.interrupts, error)
+            run.saga = transaction.saga_client.id if transaction.saga_client.started else ""
+            run.principal = transaction.saga_client.start.principal
+            if transaction.served:
+                run.turn = transaction.served.name
+                run.starts_conversation = run.turn == "t1"
+            elif not run.saga:
+                run.principal = await self._deduplicator.principal(caller)
+
+            if conversation := self._thread.id if self._thread else run.saga:
+                # The engine has its checkpoints once it has connected.
+                await transaction.engine.client()
+                await recorder.save(cast("BaseCheckpointSaver[Any]", transaction.engine.checkpoints), conversation)
 
 
 def _named_thread(start: RunArguments) -> str:

@@ -116,6 +116,13 @@ def wrapping_of(graph: object) -> WrapArguments | None:
     return graph._wrapping if isinstance(graph, _SagaGraphMixin) else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
+def unwrap(graph: AnyGraph) -> AnyGraph:
+    """Return a copy of a wrapped graph as it was before ``wrap``."""
+    plain: Any = object.__new__(type(graph).__bases__[-1])
+    vars(plain).update(vars(graph))
+    return plain
+
+
 def nested_options(graph: AnyGraph) -> Iterator[TransactionOptions]:
     """Yield the options of the wrapped graphs that are nodes of a graph, at any depth.
 

@@ -149,7 +149,7 @@ _add_command(
     _DEVELOP,
     """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
 
-    The model is asked once, and then replayed. Exit codes: 0 no gap; 1 a gap, or an error; 2 usage.
+    The model is asked once, and then replayed. Exit codes: 0 passed; 1 a run has failed, or an error; 2 usage.
 
     Example: countermand check app:agent -m "Book a flight and a hotel" --state agency:bookings
     """,
@@ -157,9 +157,9 @@ _add_command(
 _add_command(
     "replay:replay",
     _DEVELOP,
-    """Record a graph's run as a bundle or a test, and run it again without a model.
+    """Record a conversation as a test, and run it again without a model.
 
-    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
+    Example: countermand replay record trip --graph app:agent
     """,
 )
 _add_command(

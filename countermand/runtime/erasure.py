@@ -21,7 +21,7 @@ from countermand.agents.batch.maintenance import erase_batches, find_unfinished_
 from countermand.agents.chat.session_state import TurnState, turn_id_of
 from countermand.agents.chat.store import ConversationStore, messages_of, sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
-from countermand.agents.langgraph.transaction.run_recorder import RECORDING
+from countermand.agents.langgraph.transaction.run_recorder import recordings_of
 from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
@@ -107,8 +107,7 @@ async def forget(
 
     session_runs = await bounded_gather(lambda session: _last_run(client, session), sessions)
     await _erase_from_redis(redis, tenant, sessions)
-    # With the setting ``record_runs``, a saga's input and model responses are stored as one more thread.
-    recordings = [RECORDING + saga for saga in sagas]
+    recordings = await asyncio.to_thread(recordings_of, owner, threads)
     messages = await asyncio.to_thread(messages_of, owner, threads)
     # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)

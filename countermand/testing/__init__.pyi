@@ -10,6 +10,7 @@ from countermand.testing.fault_check import acheck as acheck
 from countermand.testing.fault_check import check as check
 from countermand.testing.fault_injection import InjectedFault as InjectedFault
 from countermand.testing.isolation import isolated as isolated
+from countermand.testing.replay.bundle import writes_in as writes_in
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until

@@ -9,8 +9,7 @@ show that ``book`` created it and that its undo missed it.
 import asyncio
 import contextvars
 import json
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -18,12 +17,12 @@ from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from pydantic import JsonValue
-from pydantic_core import to_jsonable_python
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
+from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.runtime.temporal_internals import METADATA_QUERY
 from countermand.saga.execution.activities import activities_of
@@ -45,12 +44,10 @@ from countermand.saga.model.tool_options import EffectStatus
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, JsonObject, ProbeAnswer, StepContext
 from countermand.testing.harness import ToolInterceptor, failure, input_of
+from countermand.testing.provider_state import ProviderState
 from countermand.tools.restorable.field_paths import changes_between
 
 T = TypeVar("T")
-
-State = dict[str, JsonValue]
-"""The providers' state, flattened to a mapping from paths to values."""
 
 _RunActivity = Callable[[], Awaitable[object]]
 """Runs the intercepted activity, and so the tool's real code. It may be called more than once."""
@@ -59,12 +56,13 @@ _INJECTED = "an injected fault"
 
 
 class InjectedFault(StrEnum):
-    """What goes wrong in one run of ``check``.
+    """What goes wrong in one run of a test.
 
     Attributes:
         NONE: Nothing. The conversation commits, and is then revoked.
         INVALID_ARGUMENT: The model passes an invalid value, which shows how the tool reports its errors.
         REFUSAL: The provider refuses the call.
+        ROLLBACK: The call succeeds, and its saga is then rolled back.
         LOST_RESPONSE: The call takes effect, but no response arrives, also not from its probe.
         LATE_REQUEST: The call gets no response, and reaches the provider after its undo.
         KILL: The process dies after the call, so the undos get only what the saga has recorded.
@@ -77,6 +75,7 @@ class InjectedFault(StrEnum):
 
     NONE = "none"
     INVALID_ARGUMENT = "invalid argument"
+    ROLLBACK = "rollback"
     REFUSAL = "refusal"
     LOST_RESPONSE = "lost response"
     LATE_REQUEST = "late request"
@@ -143,6 +142,16 @@ class ObservedWrite:
         return self.tool.effect is EffectKind.IRREVERSIBLE
 
     @property
+    def is_pivot(self) -> bool:
+        """Whether its saga can't be rolled back after it."""
+        return self.is_irreversible and not self.tool.outbox
+
+    @property
+    def description(self) -> str:
+        """The call with its arguments, in one line."""
+        return describe_call(self.tool.name, self.args)
+
+    @property
     def has_lagging_read(self) -> bool:
         """Whether the call has changed the state, and its ``read`` has not shown that."""
         return bool(self.changed) and self.call.snapshot is not None and self.call.snapshot.showed_no_change
@@ -193,6 +202,7 @@ class FaultInjector(ToolInterceptor):
         stop_model: Discards the model's remaining responses.
 
     Attributes:
+        state_before: The state before each saga's first write, by the saga's id.
         target: The write into which the fault was injected; None until then.
         doubled: What the second delivery of a repeated request has changed.
         accepts_stale: Whether the provider accepted a write with a stale version.
@@ -203,12 +213,13 @@ class FaultInjector(ToolInterceptor):
         self,
         point: FaultPoint,
         activities: Callable[[], ToolActivities],
-        read_state: Callable[[], Awaitable[object]] | None,
+        read_state: Callable[[], Awaitable[ProviderState]] | None,
         stop_model: Callable[[], None],
     ) -> None:
         super().__init__()
         self.point = point
         self.writes: list[ObservedWrite] = []
+        self.state_before: dict[str, ProviderState] = {}
         self.target: ObservedWrite | None = None
         self.doubled: list[str] = []
         self.accepts_stale = False
@@ -220,22 +231,23 @@ class FaultInjector(ToolInterceptor):
         self._early_undo: asyncio.Task[object] | None = None
         self._worker_loop: asyncio.AbstractEventLoop | None = None
 
-    async def state(self) -> State:
+    async def state(self) -> ProviderState:
         """Read the providers' state with the user's function, or else from the tools' ``list_effects`` and probes."""
         if self._read_state is not None:
-            state = to_jsonable_python(await self._read_state(), fallback=_fields_of, bytes_mode="base64")
-            return _by_path(state)
-        found: State = {}
+            return await self._read_state()
+        found: JsonObject = {}
         # A copy, since a parallel call may add a write meanwhile.
         for write in list(self.writes):
             found.update(await self._run_on_worker(write, _effects_of(write)))
-        return found
+        return ProviderState(found)
 
     async def probe_misses(self, write: ObservedWrite) -> bool:
         """Whether a tool's own probe denies an effect that the state has shown, and that no later write has touched."""
         tool = write.tool
         later = self.writes[self.writes.index(write) + 1 :]
-        is_intact = bool(write.changed) and not any(other.changed & write.changed for other in later)
+        is_intact = (
+            bool(write.changed) and not write.was_undone and not any(other.changed & write.changed for other in later)
+        )
         if tool.probe is None or tool.is_restorable or not is_intact:
             return False
         # An error shows when the undo is verified.
@@ -249,9 +261,9 @@ class FaultInjector(ToolInterceptor):
         for restore in self._restorers:
             restore()
 
-    async def clean_up(self) -> None:
-        """Undo the writes that the saga did not undo, using the real results that the fault hid from the saga."""
-        for write in reversed(self.writes):
+    async def clean_up(self, writes: Sequence[ObservedWrite]) -> None:
+        """Undo those of the writes that no saga has undone, using the real results that a fault may have hidden."""
+        for write in reversed(writes):
             tool = write.tool
             if not tool.undo or write.result is None or write.was_undone:
                 continue
@@ -323,6 +335,10 @@ class FaultInjector(ToolInterceptor):
 
     async def _call(self, write: ObservedWrite, run: _RunActivity) -> object:
         """Run an attempt at a write, with the fault if this is the write that ``point`` names."""
+        if write.call.saga_id not in self.state_before:
+            async with heartbeats():
+                # Of parallel calls, the first to have read the state counts: none has been delivered yet.
+                self.state_before.setdefault(write.call.saga_id, await self.state())
         if not self._is_due_at(write):
             return await self._deliver(write, run, write.changed)
 
@@ -488,7 +504,7 @@ class FaultInjector(ToolInterceptor):
             try:
                 yield
             finally:
-                changed.update(differing(before, await self.state()))
+                changed.update(before.differing(await self.state()))
 
     async def _run_on_worker(self, write: ObservedWrite, work: Awaitable[T]) -> T:
         """Run a tool's function as its activity did: on the worker's event loop, and in the same context."""
@@ -497,12 +513,6 @@ class FaultInjector(ToolInterceptor):
         # The new task inherits the context in which it is scheduled.
         running = write.context.copy().run(asyncio.run_coroutine_threadsafe, coroutine, loop)
         return await asyncio.wrap_future(running)
-
-
-def differing(before: State, after: State) -> set[str]:
-    """Return the paths whose values differ. A missing path differs from any value, including None."""
-    missing = object()
-    return {path for path in before.keys() | after.keys() if before.get(path, missing) != after.get(path, missing)}
 
 
 async def _cancel_saga_of(write: ObservedWrite) -> None:
@@ -514,12 +524,12 @@ async def _cancel_saga_of(write: ObservedWrite) -> None:
     await saga.query(METADATA_QUERY)
 
 
-async def _effects_of(write: ObservedWrite) -> State:
+async def _effects_of(write: ObservedWrite) -> JsonObject:
     """Ask a write's tool for the effects that have this step's key. This is the state if the user has passed none."""
     tool = write.tool
     key = write.call.step_key
     if tool.list_effects is not None:
-        found: State = {}
+        found: JsonObject = {}
         for effect in await tool.list_effects():
             if effect.status is EffectStatus.IN_EFFECT and of_same_step(effect.key, key):
                 found[f"{effect.kind} {effect.id}"] = "in effect"
@@ -538,25 +548,3 @@ async def _effects_of(write: ObservedWrite) -> State:
     if answer == ProbeAnswer.NOT_LANDED:
         return {}
     return {f"{tool.name} {key}": str(answer)}
-
-
-def _fields_of(value: object) -> object:
-    """Return an object's public attributes, or else its ``str``, which may show only its address."""
-    fields: dict[str, object] = getattr(value, "__dict__", {})
-    return {name: inner for name, inner in fields.items() if not name.startswith("_")} or str(value)
-
-
-def _by_path(value: JsonValue, path: str = "") -> State:
-    """Flatten a JSON value to paths and leaves. List items become counts, so that their order does not matter.
-
-    ``{"seats": 9, "rows": ["a", "a"]}`` becomes ``{"seats": 9, 'the count of rows "a"': 2}``.
-    """
-    if isinstance(value, dict):
-        leaves: State = {}
-        for name, inner in value.items():
-            leaves.update(_by_path(inner, f"{path} {name}"))
-        return leaves
-    if isinstance(value, list):
-        items = Counter(json.dumps(item, ensure_ascii=False, sort_keys=True) for item in value)
-        return {f"the count of{path} {item}": count for item, count in items.items()}
-    return {path.strip() or "the state": value}

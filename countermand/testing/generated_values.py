@@ -111,6 +111,20 @@ class GeneratedValueMap:
                 is_same = False
         return is_same
 
+    def matches(self, recorded: JsonValue, current: JsonValue) -> bool:
+        """Return whether two values match, apart from ids and times. Nothing is learned from them."""
+        return self.apply(recorded) == current or GeneratedValueMap(self._volatile.pattern).learn(recorded, current)
+
+    def is_same_change(self, recorded: str, current: str, args: tuple[JsonValue, JsonValue]) -> bool:
+        """As ``is_same_result``, for a change of the providers' state. Only a number named as an id may differ."""
+        if not self.is_same_result(recorded, current, args):
+            return False
+        old_text, new_text = self._without_volatile(recorded, current)
+        return all(
+            token.text == new_value or token.words & _ID_WORDS or not _JSON_NUMBER.fullmatch(new_value)
+            for token, new_value in zip(_tokens(_TOKEN.split(old_text)), _TOKEN.findall(new_text), strict=True)
+        )
+
     def is_same_result(self, recorded: JsonValue, current: JsonValue, args: tuple[JsonValue, JsonValue]) -> bool:
         """Return whether a tool's two results match, apart from ids and times. ``args`` are those of the two calls.
 

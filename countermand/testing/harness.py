@@ -1,23 +1,15 @@
-"""What ``check`` and ``replay_bundle`` share: how to run a user's graph unattended, and intercept its activities.
+"""Runs a user's application on servers of its own, and intercepts its activities.
 
-Both run the application on servers of its own (``isolated_client``). An ``UnattendedConversation`` stands in for the
-user: it sends the inputs, and answers approvals. A ``ToolInterceptor`` sits between Temporal and the tools, to inject a
-fault or to return a recorded result.
+A ``ToolInterceptor`` sits between Temporal and the tools, to inject a fault or to return a recorded result.
 """
 
 import asyncio
-import uuid
-from collections import Counter, deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager, suppress
-from contextvars import copy_context
-from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from typing import Any, cast
 
-from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.store.memory import InMemoryStore
-from langgraph.types import Command, Interrupt, StateSnapshot
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.common import RawValue
@@ -26,18 +18,14 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.chat.serving.graph_state import as_chat_graph
-from countermand.agents.langgraph.approvals import is_approval
 from countermand.agents.langgraph.internals import AnyGraph
-from countermand.agents.langgraph.options import TransactionOptions
-from countermand.agents.langgraph.transaction.run_recorder import RecordedRunInput, RunRecorder
-from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.langgraph.wrap import WrapArguments, wrap, wrapping_of
 from countermand.application.client import Countermand
 from countermand.application.loading import load_application
 from countermand.saga.model.activity_inputs import UNAVAILABLE
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.types import FrozenModel, JsonObject, Principal
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.residuals_client import settled_or_watching
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.isolation import isolated
@@ -65,7 +53,7 @@ def application_of(graph: AnyGraph | str, resources: ExitStack, *, served: bool)
             raise CountermandError(f"{name} is a Countermand: name a graph, as in app:agent")
         graph = loaded
     graph = prepare_graph(graph, sagas, served=served)
-    return _application_that_wrapped(graph), graph
+    return cast("Countermand", cast("WrapArguments", wrapping_of(graph)).application), graph
 
 
 def prepare_graph(graph: AnyGraph, sagas: Countermand | None, *, served: bool) -> AnyGraph:
@@ -89,131 +77,6 @@ def prepare_graph(graph: AnyGraph, sagas: Countermand | None, *, served: bool) -
         return graph
     # An ``@entrypoint`` has become the only node of a new graph, which needs the same wrapping.
     return wrap(graph, wrapping)
-
-
-def _application_that_wrapped(graph: AnyGraph) -> Countermand:
-    wrapping = cast("WrapArguments", wrapping_of(graph))
-    return cast("Countermand", wrapping.application)
-
-
-@dataclass
-class UnattendedConversation:
-    """Runs a wrapped graph on a new thread in memory, and answers its interrupts as a user would.
-
-    Each input has a ``state``, which starts a new run, or ``resume`` values for an interrupted one, or both.
-
-    Attributes:
-        context: The graph's runtime context.
-        recorder: Records the runs, or replays them.
-        principal: Replaces the principal with which the graph was wrapped.
-        approves: Decides about a call that needs an approval, given its tool and its arguments.
-        transactions: The transactions that the runs have begun.
-    """
-
-    graph: AnyGraph
-    context: object = None
-    recorder: RunRecorder | None = None
-    principal: Principal | None = None
-    approves: Callable[[str, JsonObject], bool] = lambda _tool, _args: True
-    transactions: list[Transaction] = field(default_factory=list[Transaction])
-
-    async def play(self, inputs: Sequence[RecordedRunInput]) -> None:
-        """Run the graph with each input, and answer its interrupts. Raises what a run raises."""
-        graph_loop = _application_that_wrapped(self.graph).graph_loop
-        if graph_loop is None:
-            await self._play(inputs)
-            return
-        # The graph was loaded on an event loop of its own, to which its connections belong.
-        finished = await graph_loop.run(self._play(inputs), copy_context())
-        finished.result()
-
-    async def _play(self, inputs: Sequence[RecordedRunInput]) -> None:
-        original = cast("WrapArguments", wrapping_of(self.graph))
-        options = replace(original.options, principal=self.principal or original.options.principal)
-        # Whatever the user's ``on_rollback`` says, a rollback must end the conversation: the later inputs assume that
-        # the earlier ones have succeeded.
-        wrapping = replace(original, options=options, always_raises=True, begin=self._begin)
-
-        # LangGraph's server supplies a store to a graph that has none.
-        store = InMemoryStore() if self.graph.store is None else self.graph.store
-        # LangGraph's cache of nodes is off, since a node that is cached from an earlier run would not make its calls.
-        graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None, "store": store})
-        config: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex, **inputs[0].configurable}}
-
-        unsent = deque(inputs)
-        answered_approvals: list[object] = []
-        while True:
-            thread = await graph.aget_state(config)
-            given = self._resume_command(thread, unsent, answered_approvals)
-            if given is None:
-                _skip_needless_continuations(thread, unsent)
-                if not unsent:
-                    return
-                given = unsent.popleft().state
-            await graph.ainvoke(given, config, context=self.context, _wrapping=wrapping)
-
-    def _begin(self, options: TransactionOptions) -> Transaction:
-        """Begin a run's transaction as the graph's own wrapping would, but with this conversation's recorder."""
-        transaction = cast("WrapArguments", wrapping_of(self.graph)).begin(options)
-        transaction.recorder = self.recorder
-        self.transactions.append(transaction)
-        return transaction
-
-    def _resume_command(
-        self, thread: StateSnapshot, unsent: deque[RecordedRunInput], answered_approvals: list[object]
-    ) -> Command[Any] | None:
-        """Return the command that resumes an interrupted thread; None if there is no interrupt, or no resume value.
-
-        Uses the resume values of the next unsent input, if it has any. Otherwise ``approves`` decides the approvals.
-        """
-        approvals = {
-            interrupt.id: interrupt.value for interrupt in thread.interrupts if _is_approval_request(interrupt)
-        }
-
-        if thread.interrupts and unsent and unsent[0].resume:
-            # A text of ``check``, such as "Now add a hotel", resumes the graph's own interrupt if there is one. It does
-            # not answer an approval request, so in that case it waits until it can be sent as a message.
-            is_also_a_message = unsent[0].state is not None
-            if not (is_also_a_message and approvals):
-                interrupt_ids = dict.fromkeys(interrupt.id for interrupt in thread.interrupts)
-                return Command(resume=dict(zip(interrupt_ids, unsent.popleft().resume, strict=False)))
-
-        if not approvals:
-            return None
-        if approvals in answered_approvals:
-            # We have answered this, and the graph asks again. So the policy has ``four_eyes``, under which users can't
-            # approve their own calls, and answering again would loop forever.
-            raise CountermandError("a call needs another person's approval: test with Policy(four_eyes=False)")
-        answered_approvals.append(approvals)
-        return Command(resume={interrupt_id: self._decide(request) for interrupt_id, request in approvals.items()})
-
-    def _decide(self, request: Any) -> object:  # noqa: ANN401 - an interrupt's value
-        """Answer an approval request, which is a text prompt or a list of calls."""
-        if isinstance(request, str):
-            return "yes"
-        decisions: list[dict[str, str]] = []
-        for action in request["action_requests"]:
-            is_approved = self.approves(action["name"], action["args"])
-            decisions.append({"type": "approve" if is_approved else "reject"})
-        return {"decisions": decisions}
-
-
-def _is_approval_request(interrupt: Interrupt) -> bool:
-    """Whether an interrupt is Countermand's request for an approval, or that of LangChain's own middleware."""
-    if is_approval(interrupt):
-        return True
-    return isinstance(interrupt.value, dict) and "action_requests" in interrupt.value
-
-
-def _skip_needless_continuations(thread: StateSnapshot, unsent: deque[RecordedRunInput]) -> None:
-    """Drop the next inputs that only continued a recorded run, if the current run has ended without needing them.
-
-    Say a worker died during the recorded run, and another continued it from its checkpoint. The recording then has a
-    second input, without a state. Now the first input runs to the end, and nothing is left to continue.
-    """
-    has_ended = not thread.next
-    while has_ended and unsent and unsent[0].state is None:
-        unsent.popleft()
 
 
 class ToolInterceptor(Interceptor):
@@ -272,8 +135,15 @@ def _message_of(error: Exception) -> str:
 
 
 def failure(message: str, kind: str = UNAVAILABLE, *details: object, final: bool = True) -> ApplicationError:
-    """Build an ``ApplicationError`` that fails an activity without being logged by the worker."""
-    return ApplicationError(message, *details, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
+    """Build an ``ApplicationError`` that fails an activity without a log line, and without a pause."""
+    return ApplicationError(
+        message,
+        *details,
+        type=kind,
+        non_retryable=final,
+        next_retry_delay=timedelta(milliseconds=1),
+        category=ApplicationErrorCategory.BENIGN,
+    )
 
 
 @asynccontextmanager
@@ -282,6 +152,8 @@ async def isolated_client(sagas: Countermand, *interceptors: Interceptor) -> Asy
     stack = ExitStack()
     try:
         await asyncio.to_thread(stack.enter_context, isolated(sagas))
+        # Only an injected fault delays a request, and not the network.
+        sagas.settings = sagas.settings.model_copy(update={"retransmission_seconds": 0})
         for interceptor in interceptors:
             sagas.interceptors.append(interceptor)
             stack.callback(sagas.interceptors.remove, interceptor)

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from countermand.saga.model.toolset import Toolset
 
 
+_NOTE = "countermand"
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests() -> None:
     """Keep tests from the application's own servers, before a ``conftest.py`` can import that application.
@@ -38,8 +41,16 @@ def pytest_load_initial_conftests() -> None:
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add ``--record-again``."""
     parser.getgroup("countermand").addoption(
-        "--record-again", action="store_true", help="record the bundles of 'replay' again, with real models and tools"
+        "--record-again", action="store_true", help="record the bundles of 'replay' again, with the real models"
     )
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:  # noqa: ANN401 - its class is private before pytest 8.4
+    """Say what the replays have not tested, and which bundles they have changed."""
+    passed: list[pytest.TestReport] = terminalreporter.getreports("passed")
+    notes = {f"{test.fspath}: {note}" for test in passed for name, note in test.user_properties if name == _NOTE}
+    for note in sorted(notes):
+        terminalreporter.write_line(note, yellow=True)
 
 
 @pytest.fixture
@@ -50,10 +61,14 @@ def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
     def run(graph: Any, bundle: str | Path, **options: Any) -> None:  # noqa: ANN401 - as in replay_bundle
         __tracebackhide__ = True
         try:
-            replay_bundle(graph, request.path.parent / bundle, record=request.config.option.record_again, **options)
+            report = replay_bundle(
+                graph, request.path.parent / bundle, record=request.config.option.record_again, **options
+            )
         except AssertionError as difference:
             # Without the frames of the threads in between.
-            raise AssertionError(*difference.args) from difference.__cause__
+            raise AssertionError(*difference.args) from None
+        # Unlike a warning, a property fails no test under ``-W error``. It also reaches xdist's main process.
+        cast("Any", request).node.user_properties.extend((_NOTE, note) for note in report.notes)
 
     return run
 

@@ -25,10 +25,10 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedError,
     RecordedModelCall,
     new_messages,
+    node_path,
     recorded_response,
 )
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import SECRET, masked_for_file
 from countermand.testing.generated_values import GeneratedValueMap
 
@@ -60,35 +60,39 @@ class RecordedResponseCache(BaseCache):
     """An LLM cache that returns each recorded response once, updated with the ids and times of the current run.
 
     Calls are matched by their ``after``: the messages that have followed the model's previous response, which are
-    mostly the results of tools. ``volatile`` is a regular expression for texts that may differ between runs, such as a
-    date.
+    mostly the results of tools.
+
+    Args:
+        masks: Whether the recorded calls come from a file, in which secrets are masked. Those that ``check`` keeps in
+            memory are not: if a tool returns a new session token in each run, only the real texts show its replacement.
 
     Attributes:
-        calls: The recorded calls.
-        is_recording: Whether the real model is asked, and its responses are added to ``calls``.
-        lookup_count: The number of model calls that were looked up in the recording.
-        missing: A message about the first call without a recorded response; empty if there is none.
+        recorded: What the real model has answered since ``load``.
+        lookup_count: The number of model calls that were looked up since then.
     """
 
-    def __init__(self, calls: Iterable[RecordedModelCall] = (), volatile: str = "") -> None:
-        self.calls = list(calls)
-        self.is_recording = False
-        self.lookup_count = 0
-        self.missing = ""
-        self._volatile = volatile
+    def __init__(self, *, masks: bool) -> None:
+        self._is_masked = masks
         self._lock = threading.Lock()
-        # A replay passes in the calls of a file, in which secrets are masked. Prompts must be masked to match these.
-        # ``check`` passes none, and records its own in memory. These stay unmasked: say a tool returns a new session
-        # token in each run. Only the real texts show which old token has become which new one.
-        self._is_masked = bool(self.calls)
-        self.clear()
+        self.restart(GeneratedValueMap())
+        self.load(())
+
+    def restart(self, replacements: GeneratedValueMap, override: ArgumentOverride | None = None) -> None:
+        """Begin a conversation. With an ``override``, no response follows the first call of its tool."""
+        self._replacements = replacements
+        self._override = override
+
+    def load(self, calls: Iterable[RecordedModelCall] | None) -> None:
+        """Serve the responses to a user's message; with None, ask the real model and record its responses."""
+        self.recorded: list[RecordedModelCall] = []
+        self.lookup_count = 0
+        self._is_recording = calls is None
+        self._unused = list(calls or ())
 
     @override
     def clear(self, **kwargs: Any) -> None:
-        """Start the conversation again: all responses are unused, and no replacement is known."""
-        self.replacements = GeneratedValueMap(self._volatile)
-        self._unused = list(self.calls)
-        self._override: ArgumentOverride | None = None
+        """Discard the unused responses, as after a fault: they refer to results that the graph has not received."""
+        self._unused = []
 
     @contextmanager
     def installed(self) -> Generator[None]:
@@ -104,17 +108,9 @@ class RecordedResponseCache(BaseCache):
                     stack.enter_context(replacing(model, "streaming", value=False))
             yield
 
-    def end_with(self, override: ArgumentOverride) -> None:
-        """Change an argument of the first call of a tool, and give no response after the one that has that call."""
-        self._override = override
-
-    def stop(self) -> None:
-        """Discard the unused responses after a fault, since they refer to results that the graph has not received."""
-        self._unused = []
-
     @override
     def lookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
-        if self.is_recording:
+        if self._is_recording:
             # After a miss, LangChain asks the real model, and passes its response to ``update``.
             return None
 
@@ -123,17 +119,17 @@ class RecordedResponseCache(BaseCache):
             self.lookup_count += 1
             recorded = self._take_best_match(current)
             for old, new in zip(recorded.after, current.after, strict=False):
-                self.replacements.learn(old.text, new.text, old.tool)
+                self._replacements.learn(old.text, new.text, old.tool)
             if recorded.error is not None:
                 raise error_of(recorded.error)
-            response = self.replacements.apply_to_response(recorded.answer or {})
+            response = self._replacements.apply_to_response(recorded.answer or {})
 
         for call in response.tool_calls:
             call["args"] = {name: _with_secret_placeholders(value, name) for name, value in call["args"].items()}
             if self._override is not None and call["name"] == self._override.tool:
                 call["args"][self._override.argument] = self._override.value
                 self._override = None
-                self.stop()
+                self.clear()
         if response.usage_metadata is None:
             # LangChain would add a usage with only a cost, which fails to serialize if a tool takes the graph's state.
             response.usage_metadata = {"input_tokens": 0, "output_tokens": 0, "total_tokens": 0}
@@ -142,12 +138,12 @@ class RecordedResponseCache(BaseCache):
     @override
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
         response = recorded_response(cast("ChatGeneration", return_val[0]).message)
-        self.calls.append(self._call_of(prompt).model_copy(update={"answer": response}))
+        self.recorded.append(self._call_of(prompt).model_copy(update={"answer": response}))
 
     def _call_of(self, prompt: str) -> RecordedModelCall:
         """Describe the model call that is being made. LangChain passes its messages as serialized JSON."""
         messages = [message["kwargs"] for message in json.loads(prompt)]
-        node = ensure_config().get("metadata", {}).get("langgraph_node", "")
+        node = node_path(ensure_config().get("metadata", {}))
         return RecordedModelCall(node=node, after=new_messages(messages, masks=self._is_masked))
 
     def _take_best_match(self, current: RecordedModelCall) -> RecordedModelCall:
@@ -156,10 +152,7 @@ class RecordedResponseCache(BaseCache):
         The next recorded call is not always the right one, since parallel nodes call their models in any order.
         """
         if not self._unused:
-            if not self.missing:
-                last_text = current.after[-1].text if current.after else ""
-                self.missing = f"model call {self.lookup_count} is not recorded; it follows {as_one_line(last_text)!r}"
-            raise CallNotRecorded(self.missing)
+            raise CallNotRecorded("the recording has no further response of the model")
 
         best = min(self._unused, key=lambda recorded: self._mismatch(recorded, current))
         self._unused.remove(best)
@@ -170,14 +163,10 @@ class RecordedResponseCache(BaseCache):
         current_call_ids = [message.call for message in current.after]
         recorded_text = "\n".join(message.text for message in recorded.after)
         current_text = "\n".join(message.text for message in current.after)
-        # A new ``GeneratedValueMap``, because nothing may be learned from a candidate that is not chosen.
-        texts_match = recorded_text == current_text or GeneratedValueMap(self._volatile).learn(
-            recorded_text, current_text
-        )
         return _ModelCallMismatch(
             follows_other_tool_calls=recorded_call_ids != current_call_ids,
             in_other_node=recorded.node != current.node,
-            has_other_text=not texts_match,
+            has_other_text=not self._replacements.matches(recorded_text, current_text),
         )
 
 

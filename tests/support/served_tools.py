@@ -12,7 +12,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.testing import InjectedFault, acheck
-from countermand.testing.fault_check import CheckReport
+from countermand.testing.replay.report import CheckReport
 from countermand.tools import JsonObject
 from order_desk.client import providers_at
 from order_desk.order_real import TOOLSET

@@ -520,6 +520,8 @@ class StepCall:
 
     async def _request_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
         """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
+        if recorder := self._transaction.recorder:
+            await recorder.on_approval_request(approval)
         served = self._transaction.served
         task_id = self._task.resumable_id
         # A served run takes its decisions from the inbox, and not from an answer in the chat.

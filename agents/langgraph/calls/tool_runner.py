@@ -41,7 +41,7 @@ from countermand.tools.call import Call
 
 _ADVISE_SUCCESS = (
     "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
-    "errors, refusals=. 'countermand check' prints the lines to add"
+    "errors, refusals=. 'countermand check' tests them"
 )
 
 

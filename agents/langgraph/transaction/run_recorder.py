@@ -1,19 +1,18 @@
 """Records what a run of a graph got from its models and tools, so that ``replay record`` can make a bundle.
 
 A saga's history has only its steps. The rest is kept in the database of checkpoints, which encrypts, expires and erases
-it as it does a conversation. Secrets are masked first.
-
-A replay runs the graph again as a test, with the recorded responses in place of its models and tools.
+it as it does a conversation. Secrets are masked first. The runs of one thread are stored together, including those
+without a saga, so that a whole conversation can be replayed.
 """
 
 import json
 import logging
 import re
 import sys
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -21,21 +20,23 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import ToolException
-from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
 from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field, JsonValue
 from typing_extensions import override
 
+from countermand.agents.langgraph.approvals import ApprovalRequestRef, is_approval
 from countermand.agents.langgraph.internals import AnyGraph, names_interrupts
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
-from countermand.saga.model.errors import PartlyDone, ToolRefused
+from countermand.saga.model.errors import CountermandError, PartlyDone, ToolRefused
 from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.serialization import EXACT_VALUE, map_texts, well_formed
-from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject, StepContext
+from countermand.saga.model.types import ANONYMOUS, EffectKind, FrozenModel, JsonObject, Principal, StepContext
 from countermand.saga.pipeline.http_and_network_errors import causes, got_no_response, status_of
 from countermand.tools.adapters.internals import code_of, is_async
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, as_json
@@ -43,8 +44,15 @@ from countermand.tools.adapters.saga_tool import DECLARED, ToolInvocation
 from countermand.tools.callbacks import hints_of
 from countermand.tools.results import result_type
 
-RECORDING = "recording/"
-"""Precedes a saga's id in the name of the thread that keeps its runs."""
+if TYPE_CHECKING:
+    from countermand.cache.sql_checkpointer import SqlCheckpointer
+
+_RECORDING = "recording/"
+"""Precedes the id of a conversation in the name of the thread that keeps its runs."""
+
+_OWNER_NAMESPACE = "countermand_recorded_user"
+_SAGA_NAMESPACE = "countermand_recorded_saga"
+"""These have empty checkpoints whose ids name a recording's users and sagas. Unlike its content, ids can be queried."""
 
 _RESPONSE_FIELDS = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
 """The fields of a model's response that are recorded."""
@@ -126,34 +134,75 @@ class RecordedModelCall(FrozenModel):
 
 
 class RecordedRunInput(FrozenModel):
-    """What a run was given: ``state``, which includes that of its thread, or ``resume`` values."""
+    """What a run was given.
+
+    Attributes:
+        state: Its input, or the update of its ``Command``.
+        resume: Its resume values by interrupt id. The id is empty if the application has named none.
+    """
 
     state: JsonValue = None
-    resume: tuple[JsonValue, ...] = ()
+    resume: JsonObject = Field(default={})
     configurable: JsonObject = Field(default={})
     context: JsonValue = None
 
 
-class RecordedRuns(BaseModel):
-    """One or more runs of a saga.
+class RecordedQuestion(FrozenModel):
+    """What a run has asked a person.
 
     Attributes:
-        part_of_graph: The undeclared tools that steer the graph or call declared tools, and so can't be replaced.
+        value: The value of the graph's own interrupt; for an approval, the ``tool`` and ``args`` of each call.
+        approval_id: The id of Countermand's request, which can also be decided in the inbox.
     """
 
-    inputs: list[RecordedRunInput] = Field(default=[])
+    value: JsonValue
+    is_approval: bool = False
+    approval_id: str = ""
+
+
+class RecordedRun(BaseModel):
+    """One ``invoke`` or ``stream`` of a graph.
+
+    Attributes:
+        thread_state: What the first node has got, which includes what the thread has kept from earlier runs.
+        starts_conversation: Whether the thread was empty, or the run has forked it.
+        turn: The name of a served graph's turn, which may take several runs.
+        saga: The id of its saga, if it has one.
+        questions: What it has asked, by interrupt id.
+        interrupts: The ids of the interrupts at which it has stopped.
+        reply: The text of its last message; the whole output of a graph without messages; None if it has not returned.
+        error: The type of the application's own error that has ended it.
+        part_of_graph: The undeclared tools that steer the graph or call declared tools, and so can't be replaced.
+        effects: The kind of effect of each declared tool that it has called, except those of the outbox.
+    """
+
+    input: RecordedRunInput = RecordedRunInput()
+    thread_state: JsonObject = Field(default={})
+    starts_conversation: bool = True
+    turn: str = ""
+    principal: Principal = ANONYMOUS
+    saga: str = ""
     model_calls: list[RecordedModelCall] = Field(default=[])
     tool_calls: list[RecordedToolCall] = Field(default=[])
+    questions: dict[str, RecordedQuestion] = Field(default={})
+    interrupts: list[str] = Field(default=[])
+    reply: JsonValue = None
+    error: str = ""
     part_of_graph: list[str] = Field(default=[])
+    effects: dict[str, EffectKind] = Field(default={})
 
 
 class RunRecorder(BaseCallbackHandler):
-    """Sees models and undeclared tools through callbacks, and the code of declared tools through ``watch``."""
+    """Sees models and undeclared tools through callbacks, and the code of declared tools through ``watch``.
+
+    Attributes:
+        recorded: The run that has begun last.
+    """
 
     run_inline = True
 
     def __init__(self) -> None:
-        self.recorded = RecordedRuns()
+        self.recorded = RecordedRun()
         self._checkpoint = empty_checkpoint()
         # The names of the graph's channels, until its first node has shown us their values.
         self._channels: Iterable[str] = ()
@@ -166,32 +215,53 @@ class RunRecorder(BaseCallbackHandler):
 
     def begin(self, graph: AnyGraph, given: object, config: RunnableConfig, context: object) -> None:
         """Record the arguments of a run. ``given`` is its input."""
-        with _never_failing():
-            state = cast("Any", given).update if isinstance(given, Command) else given
-            run = {
-                "state": _as_state(state),
-                "resume": _resume_values_in(cast("object", given)),
-                "configurable": _settings_in(config),
-                "context": context,
-            }
-            self.recorded.inputs.append(RecordedRunInput.model_validate(for_recording(run)))
+        self.recorded = RecordedRun()
+        self._attempts.clear()
+        self._channels = graph.channels if isinstance(given, dict) else ()
+        with never_failing():
+            state = cast("object", cast("Any", given).update if isinstance(given, Command) else given)
+            resume = _resume_values_in(cast("object", given))
+            self.recorded.input = RecordedRunInput(
+                state=for_recording(_as_state(state)),
+                resume={interrupt_id: for_recording(value) for interrupt_id, value in resume.items()},
+                configurable=cast("JsonObject", for_recording(_settings_in(config))),
+                context=for_recording(context),
+            )
 
-            # Only the state with which the recording begins needs ``_complete_first_input``. A replay builds up the
-            # state of later runs by itself.
-            is_first_input = len(self.recorded.inputs) == 1 and isinstance(given, dict)
-            self._channels = graph.channels if is_first_input else ()
+    async def on_approval_request(self, approval: ApprovalRequest) -> None:
+        """Record that a call waits for a person's decision."""
+        calls = for_recording([{"tool": approval.tool, "args": approval.args}])
+        question = RecordedQuestion(value=calls, is_approval=True, approval_id=approval.id)
+        self.recorded.questions[ApprovalRequestRef.about(approval).interrupt_id] = question
 
-    async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
-        """Store the recording as a checkpoint of the saga's own thread. A second save replaces the first."""
-        config: RunnableConfig = {"configurable": {"thread_id": f"{RECORDING}{saga_id}", "checkpoint_ns": ""}}
-        with _never_failing():
-            self._checkpoint["channel_values"] = {"run": self.recorded.model_dump_json()}
-            if store is not None:
-                await store.aput(config, self._checkpoint, {}, {})
+    def end(self, output: object, interrupts: Sequence[Interrupt], error: BaseException | None) -> None:
+        """Record how the run has stopped. ``output`` is None unless it has reached its end."""
+        self.recorded.interrupts = [interrupt.id for interrupt in interrupts]
+        for interrupt in interrupts:
+            if not is_approval(interrupt) and (question := _question_in(for_recording(interrupt.value))):
+                self.recorded.questions[interrupt.id] = question
+        self.recorded.reply = for_recording(_reply_in(output))
+        if isinstance(error, Exception) and not isinstance(error, CountermandError | GraphBubbleUp):
+            self.recorded.error = type(error).__name__
+
+    async def save(self, store: "BaseCheckpointSaver[Any]", conversation: str) -> None:
+        """Add the run to the recording of a conversation. A second save of the same run replaces the first."""
+
+        async def put(namespace: str, checkpoint: Checkpoint) -> None:
+            await store.aput(_config_of(_RECORDING + conversation, namespace), checkpoint, {}, {})
+
+        # The owner comes first, so that an erasure finds whatever has been stored.
+        await put(_OWNER_NAMESPACE, {**empty_checkpoint(), "id": _owner_id(self.recorded.principal)})
+        if self.recorded.saga:
+            await put(_SAGA_NAMESPACE, {**empty_checkpoint(), "id": self.recorded.saga})
+        await put("", {**self._checkpoint, "channel_values": {"run": self.recorded.model_dump_json()}})
 
     def watch(self, invocation: ToolInvocation, position: TaskPosition) -> ToolInvocation:  # noqa: ARG002 - a replay needs it
         """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
-        if invocation.tool.declaration.effect is not EffectKind.READ:
+        tool = invocation.tool.declaration
+        if not tool.outbox:
+            self.recorded.effects[tool.name] = tool.effect
+        if tool.effect is not EffectKind.READ:
             # A replay can't replace the tools around an effect by their results, or the effect would be missing.
             self.recorded.part_of_graph += self._around(invocation)
         values = {field.name: getattr(invocation, field.name) for field in fields(ToolInvocation)}
@@ -227,7 +297,7 @@ class RunRecorder(BaseCallbackHandler):
         already_handled: BaseException | None = None,
     ) -> None:
         """Record what the code of a declared tool has returned or raised."""
-        with _never_failing():
+        with never_failing():
             kept = None if error else _kept(results_of(invocation), result)
             args = for_recording(invocation.chosen)
             call = RecordedToolCall(tool=invocation.tool.name, args=args, inside=self._around(invocation), result=kept)
@@ -253,20 +323,10 @@ class RunRecorder(BaseCallbackHandler):
         node = (metadata or {}).get("langgraph_node", START)
         # The graph itself and its ``START`` node get only the run's input. The first real node gets the whole state.
         if self._channels and node != START:
-            self._complete_first_input(inputs)
-
-    def _complete_first_input(self, node_input: object) -> None:
-        """Add what the thread has kept from earlier runs to the recorded input, since a replay has no such thread.
-
-        The first node's input shows that state.
-        """
-        channels = self._channels
-        self._channels = ()
-        first = self.recorded.inputs[0]
-        state = for_recording(_as_state(node_input))
-        if isinstance(state, dict) and isinstance(first.state, dict):
-            of_thread = {name: value for name, value in state.items() if name in channels}
-            self.recorded.inputs[0] = first.model_copy(update={"state": first.state | of_thread})
+            state = for_recording(_as_state(inputs))
+            if isinstance(state, dict):
+                self.recorded.thread_state = {name: value for name, value in state.items() if name in self._channels}
+            self._channels = ()
 
     @override
     def on_chat_model_start(
@@ -280,7 +340,7 @@ class RunRecorder(BaseCallbackHandler):
     ) -> None:
         metadata = metadata or {}
         self._models[run_id] = RecordedModelCall(
-            node=metadata.get("langgraph_node", ""),
+            node=node_path(metadata),
             after=new_messages(vars(message) for message in messages[0]),
             provider=metadata.get("ls_provider", ""),
             instructions=_digest_of_instructions(messages[0]),
@@ -383,17 +443,61 @@ class _CallBeingRecorded(ToolInvocation):
         return returned[0]
 
 
-def read_runs(store: "BaseCheckpointSaver[Any]", saga_id: str) -> RecordedRuns:
-    """Read all recorded runs of a saga, which may be those of several processes, as one recording. This blocks."""
-    newest_first = list(store.list({"configurable": {"thread_id": f"{RECORDING}{saga_id}"}}))
-    whole = RecordedRuns()
-    for saved in reversed(newest_first):
-        part = RecordedRuns.model_validate_json(saved.checkpoint["channel_values"]["run"])
-        whole.inputs += part.inputs
-        whole.model_calls += part.model_calls
-        whole.tool_calls += part.tool_calls
-        whole.part_of_graph += part.part_of_graph
-    return whole
+def read_conversation(store: "SqlCheckpointer", name: str) -> list[RecordedRun]:
+    """Read the runs of a thread's latest conversation; or, given a saga's id, of its conversation up to that saga.
+
+    This call blocks. It returns no run if nothing was recorded under this name.
+    """
+    of_saga = store.threads_with(_SAGA_NAMESPACE, name)
+    thread = min(of_saga, default=_RECORDING + name)
+    runs: list[RecordedRun] = []
+    for saved in store.list(_config_of(thread, "")):  # The newest comes first.
+        run = RecordedRun.model_validate_json(saved.checkpoint["channel_values"]["run"])
+        if runs or not of_saga or run.saga == name:
+            runs.insert(0, run)
+            if run.starts_conversation and run.input.state is not None and not run.input.resume:
+                break
+    return runs
+
+
+def recordings_of(owner: Principal, store: "SqlCheckpointer") -> set[str]:
+    """Return the threads that have recorded runs of a user. This call blocks."""
+    return store.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
+
+
+def _owner_id(owner: Principal) -> str:
+    return f"{owner.tenant}/{owner.user}"
+
+
+def _config_of(thread: str, namespace: str) -> RunnableConfig:
+    return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace}}
+
+
+def node_path(metadata: Mapping[str, Any]) -> str:
+    """The running node and the nodes around its graph, such as ``billing/model``."""
+    # LangGraph's namespace looks like ``billing:<task id>|model:<task id>``.
+    return "/".join(re.findall(r"([^|:]+):", metadata.get("langgraph_checkpoint_ns", "")))
+
+
+def _question_in(value: JsonValue) -> RecordedQuestion | None:
+    """Describe the value of an interrupt; None if its run only waits for its saga."""
+    match value:
+        case {"countermand_approval": _} | {"pending": {"step_no": int()}}:
+            return None
+        case {"action_requests": list(actions), "review_configs": _}:
+            # LangChain's ``HumanInTheLoopMiddleware`` asks about several calls at once.
+            calls: JsonValue = [{"tool": each["name"], "args": each["args"]} for each in cast("list[Any]", actions)]
+            return RecordedQuestion(value=calls, is_approval=True)
+        case _:
+            return RecordedQuestion(value=value)
+
+
+def _reply_in(output: object) -> object:
+    match cast("Mapping[str, Sequence[object]]", output):
+        case {"messages": [*_, BaseMessage() as last]}:
+            return last.text
+        case _:
+            return output
 
 
 def for_recording(value: object) -> JsonValue:
@@ -451,7 +555,7 @@ def results_of(invocation: ToolInvocation) -> AnyResultSerializer:
 
 
 @contextmanager
-def _never_failing() -> Generator[None]:
+def never_failing() -> Generator[None]:
     """Log errors instead of raising them: a recording must not change how its run ends."""
     try:
         yield
@@ -474,14 +578,11 @@ def _kept(results: AnyResultSerializer, value: object) -> JsonObject:
     return shown if has_secret else shown | {EXACT_VALUE: exact}
 
 
-def _resume_values_in(given: object) -> list[object]:
-    """The resume values in a run's input. Their interrupt ids are dropped, since a replay has others."""
+def _resume_values_in(given: object) -> dict[str, object]:
     resume = cast("Any", given).resume if isinstance(given, Command) else None
     if resume is None:
-        return []
-    if names_interrupts(cast("object", given)):
-        return list(resume.values())
-    return [resume]
+        return {}
+    return resume if names_interrupts(cast("object", given)) else {"": resume}
 
 
 def _settings_in(config: RunnableConfig) -> dict[str, object]:

@@ -3,11 +3,14 @@
 import asyncio
 import json
 import sys
+from functools import partial
+from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from countermand.agents.chat.runtime_context import context_for
+from countermand.agents.langgraph.internals import AnyGraph
 from countermand.cli.options.graphs import choose_application, default_graph
 from countermand.cli.options.sagas import checked_id, imported_function, local_user
 from countermand.cli.terminal.console import (
@@ -21,11 +24,12 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.saga.model.types import Principal
-from countermand.testing.fault_check import CheckFailed, FaultTrial, acheck
+from countermand.testing.fault_check import CheckFailed, acheck
 from countermand.testing.fault_injection import InjectedFault
 from countermand.testing.harness import prepare_graph
+from countermand.testing.replay.report import RunReport
 
-_WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
+_WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of a run that fails."
 
 
 async def check(
@@ -38,6 +42,7 @@ async def check(
     inputs: Annotated[
         list[str] | None, Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
     ] = None,
+    bundle: Annotated[Path | None, Parameter(help="Instead of messages: a bundle from 'replay record'.")] = None,
     state: Annotated[
         str | None,
         Parameter(help="MODULE:FUNCTION that returns what is in effect at your providers. Default: ask the probes."),
@@ -52,16 +57,13 @@ async def check(
     json_output: Json = False,
 ) -> int:
     """Check a conversation; returns the exit code."""
-    if bool(message) == bool(inputs):
-        raise CommandError("pass a graph with -m TEXT or with --input JSON", USAGE)
+    if [bool(message), bool(inputs), bool(bundle)].count(True) != 1:
+        raise CommandError("pass a graph with -m TEXT, with --input JSON or with --bundle FILE", USAGE)
 
-    turns = message or [_parsed(given) for given in inputs or ()]
-    sagas, loaded, name = choose_application(graph or default_graph() or "langgraph.json")
-    if loaded is None:
-        raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
-    context = context_for(loaded.context_schema, Principal(user=checked_id("--user", user or local_user())))
-    # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
-    prepared = prepare_graph(loaded, sagas, served=bool(message))
+    chosen = graph or default_graph() or "langgraph.json"
+    turns = [bundle] if bundle else message or [_parsed(given) for given in inputs or ()]
+    # A bundle has its own user and context, and its graph is loaded without an API key.
+    subject, context = (chosen, None) if bundle else _graph_and_context(chosen, user, is_chat=bool(message))
 
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
@@ -73,14 +75,14 @@ async def check(
         await asyncio.to_thread(_confirm)
     try:
         report = await acheck(
-            prepared,
+            subject,
             *turns,
             context=context,
             state=read_state,
             stage=prepare,
             edit=persons_edit,
             faults=fault or [*InjectedFault],
-            progress=_show,
+            progress=partial(_show, json_output=json_output),
         )
     except CheckFailed as failed:
         # A test fails by this error. The command shows its report, and fails by the exit code.
@@ -89,11 +91,19 @@ async def check(
     if json_output:
         print_json({"passed": report.passed, **report.model_dump(mode="json")})
     else:
-        for line in str(report).splitlines():
-            stdout().print(line, soft_wrap=True)
+        stdout().print(report.summary)
         if state is None:
             stdout().print("Probes see only the effects with a step's key. To see all, pass --state.", soft_wrap=True)
     return 0 if report.passed else ERROR
+
+
+def _graph_and_context(chosen: str, user: str | None, *, is_chat: bool) -> tuple[AnyGraph, object]:
+    sagas, loaded, name = choose_application(chosen)
+    if loaded is None:
+        raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
+    context = context_for(loaded.context_schema, Principal(user=checked_id("--user", user or local_user())))
+    # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
+    return prepare_graph(loaded, sagas, served=is_chat), context
 
 
 def _parsed(given: str) -> object:
@@ -112,5 +122,8 @@ def _confirm() -> None:
         raise CommandError("nothing was run", USAGE)
 
 
-def _show(trial: FaultTrial) -> None:
-    print_progress(f"{trial.step}, {trial.fault}: {'gap' if trial.fix else 'ok'}")
+def _show(run: RunReport, *, json_output: bool) -> None:
+    if json_output:
+        print_progress(run.name)
+    else:
+        stdout().print(str(run), soft_wrap=True)

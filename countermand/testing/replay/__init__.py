@@ -1,4 +1,4 @@
-"""Record the run of a graph as a bundle, and run the current graph against it.
+"""Runs a recorded or scripted conversation against the current graph. Start with ``driver``.
 
 May import what ``countermand/testing`` may, and its siblings without a cycle.
 """

@@ -1,34 +1,29 @@
-"""A bundle: the record of a graph's run in one readable file, with its input, its model's responses and its steps."""
+"""A bundle: a conversation in one readable file, with what each message has made the model and the tools do."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, Self, cast
 
 from langchain_core.messages import ToolMessage
-from pydantic import JsonValue
-from temporalio.api.common.v1 import Payloads
-from temporalio.client import Client
-from temporalio.converter import DataConverter
+from pydantic import Field, JsonValue
 
 from countermand._files import reading_file
-from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedModelCall,
-    RecordedRuns,
     RecordedToolCall,
     for_recording,
 )
-from countermand.saga.history.steps import RecordedStep, decode, failure_message, scheduled_event_id
-from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, ProposedCall, StepInput, UndoInput
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import ProposedCall, StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.masking import without_keys
+from countermand.saga.model.masking import masked, without_keys
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.secret_formats import require_detector
 from countermand.saga.model.serialization import EXACT_VALUE, load, violation
 from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, JsonObject, Principal
-from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.tools.adapters.result_serialization import UntypedResult
 
@@ -50,7 +45,11 @@ class BundleInvalid(CountermandError):
 
 
 class BundledStep(FrozenModel):
-    """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``."""
+    """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``.
+
+    Attributes:
+        is_reversible: Whether a rollback right after it would undo it: it has had an effect, before any pivot.
+    """
 
     tool: str
     args: JsonObject
@@ -58,17 +57,20 @@ class BundledStep(FrozenModel):
     undo: Undo
     result: JsonObject | None = None
     message: str = ""
+    is_reversible: bool = False
 
     @classmethod
-    def of(cls, step: RecordedStep) -> Self:
+    def of(cls, step: RecordedStep, *, is_reversible: bool) -> Self:
         """Convert a recorded step, dropping its keys and times and masking its secrets."""
         result = step.result
         if result is not None:
             # This field is an encoded copy of the result with its Python types. Secrets in it could not be masked.
             result = {name: value for name, value in result.items() if name != EXACT_VALUE}
-        masked = cast("JsonObject", for_recording({"args": step.args, "result": result, "message": step.message}))
+        fields = cast("JsonObject", for_recording({"args": step.args, "result": result, "message": step.message}))
         undo = _UNDOS.get(step.compensation, "failed")
-        return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, **masked})
+        return cls.model_validate(
+            {"tool": step.tool, "outcome": step.outcome, "undo": undo, "is_reversible": is_reversible, **fields}
+        )
 
 
 LOOKUP_INPUTS = {"price": ProposedCall, "owns": ProposedCall, "read": StepInput, "undoable": UndoInput}
@@ -107,46 +109,132 @@ class BundledLookup(FrozenModel):
         return is_same and self.error is not None and not self.is_refusal
 
 
-class ReplayBundle(FrozenModel):
-    """The recorded inputs and actions of a graph in one saga. A replay compares ``steps``, ``state`` and ``cause``.
+class BundledSaga(FrozenModel):
+    """A saga's steps and its ending. ``message`` describes the ``cause`` of a saga that has not committed."""
 
-    Attributes:
-        format: The version of these fields. A file omits it while it is 1, as it omits all defaults.
-        contains: A note for the person who reads the file.
-        graph: The graph, as ``--graph`` named it. It is never imported, since stored data must not choose code.
-        served: Whether a worker ran the graph, which then got chat messages as its input.
-    """
-
-    format: Literal[1] = 1
-    contains: str = ""
-    graph: str = ""
-    saga: str
     state: SagaState
     cause: CauseKind | None = None
     message: str = ""
+    steps: tuple[BundledStep, ...] = ()
+    lookups: tuple[BundledLookup, ...] = ()
+
+
+class BundledAnswer(FrozenModel):
+    """A person's answer, which a replay gives only to the same question.
+
+    Attributes:
+        question: As in ``RecordedQuestion.value``. In a scripted conversation it is None, and fits any question.
+        answer: The resume value; None if the question was left open.
+    """
+
+    question: JsonValue = None
+    answer: JsonValue = None
+
+
+class BundledMessage(FrozenModel):
+    """What a user has sent, and all that the graph has done until it waited for that user again.
+
+    Attributes:
+        input: The graph's input.
+        answers: In place of an input, the answers to the graph's own interrupts, and an ``update`` of its state.
+        continuations: How often the graph was run again without an input, as after a breakpoint.
+        approvals: The calls that have asked for an approval, with the decisions.
+        questions: The graph's own interrupts at which it has stopped.
+        reply: As in ``RecordedRun``, like the ``error``.
+        sagas: The sagas for which this was the last message.
+        state_changes: How the providers' state differs from that before the first message. A recording can't know
+            that, so it is None until a replay with a state has passed.
+    """
+
+    input: JsonValue = None
+    answers: tuple[BundledAnswer, ...] = ()
+    update: JsonValue = None
+    configurable: JsonObject = Field(default={})
+    context: JsonValue = None
+    continuations: int = Field(default=0, ge=0, le=10_000)
+    approvals: tuple[BundledAnswer, ...] = ()
+    model_calls: tuple[RecordedModelCall, ...] = ()
+    tool_calls: tuple[RecordedToolCall, ...] = ()
+    questions: tuple[JsonValue, ...] = ()
+    reply: JsonValue = None
+    error: str = ""
+    sagas: tuple[BundledSaga, ...] = ()
+    state_changes: tuple[str, ...] | None = None
+
+    @property
+    def steps(self) -> list[BundledStep]:
+        """The steps of its sagas."""
+        return [step for saga in self.sagas for step in saga.steps]
+
+    @property
+    def title(self) -> str:
+        """The beginning of what the user has sent, in one line."""
+        match self.input:
+            case {"messages": [*_, {"content": sent}]} | {"messages": [*_, sent]}:
+                pass
+            case _:
+                sent = self.answers[0].answer if self.answers else self.input
+        return masked(f"{sent!r:.100}")
+
+
+class ReplayBundle(FrozenModel):
+    """A conversation with a graph.
+
+    Attributes:
+        format: The version of these fields. Format 1, of version 0.5, had a single saga.
+        contains: A note for the person who reads the file.
+        graph: The graph, as ``--graph`` named it. It is never imported, since stored data must not choose code.
+        served: Whether the graph gets chat messages as its input, as it does on a worker.
+        part_of_graph: The undeclared tools that have no recorded results, since they steer the graph or call tools.
+    """
+
+    format: Literal[2]
+    contains: str = ""
+    graph: str = ""
     served: bool = False
     principal: Principal = ANONYMOUS
-    steps: tuple[BundledStep, ...]
-    lookups: tuple[BundledLookup, ...] = ()
-    runs: RecordedRuns
+    part_of_graph: tuple[str, ...] = ()
+    messages: tuple[BundledMessage, ...] = Field(min_length=1)
+
+    @property
+    def sagas(self) -> list[BundledSaga]:
+        """The sagas of all messages."""
+        return [saga for message in self.messages for saga in message.sagas]
+
+    @property
+    def steps(self) -> list[BundledStep]:
+        """The steps of all messages. Faults and reports number them from 1."""
+        return [step for message in self.messages for step in message.steps]
 
     @property
     def tools(self) -> set[str]:
-        """The names of the tools that were called.
-
-        A tool that steers the graph, such as a handoff, has no recorded result, and is named only in ``part_of_graph``.
-        """
-        names = set(self.runs.part_of_graph)
-        names.update(step.tool for step in self.steps)
-        names.update(call.tool for call in self.runs.tool_calls)
-        return names
+        """The names of the tools that were called."""
+        names = {call.tool for message in self.messages for call in message.tool_calls}
+        names.update(call.tool for saga in self.sagas for call in (*saga.steps, *saga.lookups))
+        return names.union(self.part_of_graph)
 
     def save(self, path: Path) -> None:
         """Write the bundle as indented JSON. Raises ``ExtraMissing`` without the extra ``secrets``."""
         require_detector()
         # Keys are masked again here, since the process that has recorded the runs may lack that extra.
         checked = self.model_validate(_without_keys(self.model_dump(mode="json")))
-        path.write_text(checked.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
+        # Under ``pytest -n``, another process may be reading the file.
+        draft = path.with_name(f".{path.name}.{os.getpid()}")
+        draft.write_text(checked.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
+        draft.replace(path)
+
+
+def writes_in(path: str | Path) -> list[str]:
+    """Name the writes of a bundle that a rollback would undo, such as ``2-book_hotel``, to parametrize a test.
+
+    Args:
+        path: A bundle from ``countermand replay record``.
+
+    Raises:
+        CountermandError: The file is not a bundle.
+    """
+    steps = enumerate(load_bundle(Path(path)).steps, start=1)
+    return [f"{number}-{step.tool}" for number, step in steps if step.is_reversible]
 
 
 def _without_keys(value: JsonValue) -> JsonValue:
@@ -166,79 +254,6 @@ def _without_keys(value: JsonValue) -> JsonValue:
             return value
 
 
-async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> ReplayBundle:
-    """The bundle of a saga, from its history and its recorded runs. A later revocation is not part of it."""
-    saga = await read_saga(client, saga_id)
-    steps = [BundledStep.of(step) for step in saga.steps]
-
-    state = saga.as_report().state
-    cause = saga.cause
-    if cause and cause.kind is CauseKind.REVOKED:
-        # A replay runs only the graph, so the bundle shows the saga as it was before the revocation.
-        state = SagaState.COMMITTED
-        cause = None
-        steps = [step.model_copy(update={"undo": "none"}) for step in steps]
-    if state is SagaState.COMPENSATING:
-        # The rollback still retries an undo, or waits in case an unanswered request arrives late. A replay waits for
-        # neither, so the bundle gets the state that the saga would reach if nothing more happened.
-        has_failed_undo = any(step.undo == "failed" for step in steps)
-        state = SagaState.NEEDS_ATTENTION if has_failed_undo else SagaState.COMPENSATED
-
-    workflow = await client.get_workflow_handle(saga_id).describe()
-    return ReplayBundle(
-        contains=CONTAINS,
-        graph=graph,
-        saga=saga_id,
-        state=state,
-        cause=cause.kind if cause else None,
-        message=str(for_recording(cause.message)) if cause else "",
-        served=workflow.workflow_type == GraphTurn.__name__,
-        principal=saga.steps[0].call.principal if saga.steps else ANONYMOUS,
-        steps=tuple(steps),
-        lookups=tuple(await _lookups(client, saga_id)),
-        runs=runs,
-    )
-
-
-async def _lookups(client: Client, saga_id: str) -> list[BundledLookup]:
-    """Read a saga's lookups from its history. Of those that an outage has made it repeat, only the last is kept."""
-    converter = client.data_converter
-    by_event_id: dict[int, BundledLookup] = {}
-    answered: list[BundledLookup] = []
-    async for event in client.get_workflow_handle(saga_id).fetch_history_events():
-        # In an event of another type, these attributes are empty.
-        scheduled = event.activity_task_scheduled_event_attributes
-        result = event.activity_task_completed_event_attributes.result
-        failure = event.activity_task_failed_event_attributes.failure
-
-        tool, _, kind = scheduled.activity_type.name.rpartition(".")
-        if tool and kind in LOOKUP_INPUTS:
-            given = await decode(converter, scheduled.input, LOOKUP_INPUTS[kind])
-            asked = BundledLookup.of(tool, kind, given)
-            by_event_id[event.event_id] = asked
-            answered = [earlier for earlier in answered if not earlier.is_retried_by(asked)]
-
-        lookup = by_event_id.get(scheduled_event_id(event))
-        if lookup and failure.HasField("application_failure_info"):
-            # The error of an ownership check may describe another user's data, and no model gets to read it.
-            error = "failed" if lookup.kind == "owns" else for_recording(await failure_message(converter, failure))
-            is_refusal = failure.application_failure_info.type in {REFUSED, CONFLICT}
-            answered.append(lookup.model_copy(update={"error": error, "is_refusal": is_refusal}))
-        elif lookup and event.HasField("activity_task_completed_event_attributes"):
-            answered.append(await _with_answer(lookup, converter, result))
-    return answered
-
-
-async def _with_answer(lookup: BundledLookup, converter: DataConverter, result: Payloads) -> BundledLookup:
-    match lookup.kind:
-        case "price":
-            return lookup.model_copy(update={"price": await decode(converter, result, Money)})
-        case "owns":
-            return lookup.model_copy(update={"is_owner": await decode(converter, result, bool)})
-        case "read" | "undoable":
-            return lookup
-
-
 def load_bundle(path: Path) -> ReplayBundle:
     """Read a bundle, and reject what would otherwise fail in the middle of its run.
 
@@ -251,33 +266,36 @@ def load_bundle(path: Path) -> ReplayBundle:
         raise _invalid(f"{name}: not a regular file")
     with reading_file(name, _invalid):
         bundle = ReplayBundle.model_validate_json(path.read_text("utf-8"))
-    if problem := next(_problems(bundle), None):
-        raise _invalid(f"{name}: {problem}")
+    for index, message in enumerate(bundle.messages):
+        if problem := next(_problems(message), None):
+            raise _invalid(f"{name}: messages.{index}.{problem}")
     return bundle
 
 
 def _invalid(problem: str) -> BundleInvalid:
-    return BundleInvalid(f"{as_one_line(problem)}. 'countermand replay record' writes a bundle")
+    return BundleInvalid(
+        f"{as_one_line(problem)}. 'countermand replay record' writes a bundle, and those of 0.5 must be recorded again"
+    )
 
 
-def _problems(bundle: ReplayBundle) -> Iterator[str]:
+def _problems(message: BundledMessage) -> Iterator[str]:
     """Yield what a recording can't contain, although its schema allows it. Each text begins with the field."""
-    if not bundle.runs.inputs or bundle.runs.inputs[0].state is None:
-        yield "runs.inputs: the graph's first input is missing"
-    for index, step in enumerate(bundle.steps):
+    if message.input is None and not message.answers:
+        yield "input: neither an input nor an answer"
+    for index, step in enumerate(message.steps):
         # A saga refuses values that JSON can't carry exactly, such as huge integers, and values nested too deeply.
         why = violation(step.args) or violation(step.result)
         if why:
             yield f"steps.{index}: {why}"
-    for index, lookup in enumerate(bundle.lookups):
+    for index, lookup in enumerate(lookup for saga in message.sagas for lookup in saga.lookups):
         if lookup.kind == "price" and lookup.price is None and lookup.error is None:
             yield f"lookups.{index}: neither a price nor an error"
-    for index, model_call in enumerate(bundle.runs.model_calls):
+    for index, model_call in enumerate(message.model_calls):
         if not _has_valid_response(model_call):
-            yield f"runs.model_calls.{index}: neither an answer of a model nor an error"
-    for index, tool_call in enumerate(bundle.runs.tool_calls):
+            yield f"model_calls.{index}: neither an answer of a model nor an error"
+    for index, tool_call in enumerate(message.tool_calls):
         if not _has_valid_result(tool_call):
-            yield f"runs.tool_calls.{index}: neither a result of a tool nor an error"
+            yield f"tool_calls.{index}: neither a result of a tool nor an error"
 
 
 def _has_valid_response(call: RecordedModelCall) -> bool:

@@ -1,179 +1,229 @@
-"""Compares the steps, the real tools' results and the ending of a replayed run with those in its bundle."""
+"""Compares a replayed conversation with its bundle, message by message.
+
+Only the first difference is reported, since the later ones mostly follow from it. So causes come before their effects:
+a call before the model that reads its result, and both before the reply.
+"""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain, islice
+from functools import cached_property, partial
+from itertools import chain
+from operator import eq
+from typing import TypeVar, cast
 
 from pydantic import JsonValue
 
-from countermand.agents.langgraph.transaction.run_recorder import RecordedToolCall
-from countermand.saga.model.reports import SagaState
+from countermand.agents.langgraph.transaction.rollback_notices import describe_call
+from countermand.agents.langgraph.transaction.run_recorder import RecordedError, RecordedToolCall
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.serialization import EXACT_VALUE
-from countermand.saga.model.types import CallOutcome, JsonObject
-from countermand.testing.replay.bundle import BundledStep, ReplayBundle
-from countermand.testing.replay.player import ToolResultPlayer, diff_of
+from countermand.saga.model.types import JsonObject
+from countermand.testing.recorded_responses import CallNotRecorded
+from countermand.testing.replay.bundle import BundledMessage, BundledStep, ReplayBundle
+from countermand.testing.replay.player import ToolResultPlayer
+from countermand.testing.replay.report import Finding, diff_of, lines_of
 
-RECORD_AGAIN = "If this is intended, record it again. 'pytest --record-again' does so with the real model and tools."
+T = TypeVar("T")
+
+_Call = BundledStep | RecordedToolCall
+
+_VOLATILE = "If a value changes from run to run, reset it before the test, or match it with volatile=."
 
 
 @dataclass(frozen=True)
-class ReplayComparison:
-    """A recorded run, ``then``, and its replay, ``now``.
+class MessageComparison:
+    """What a message of a ``bundle`` has caused ``then``, and ``now``."""
 
-    Attributes:
-        wanted: The state that the saga must reach, if not the recorded one.
-    """
-
-    then: ReplayBundle
-    now: ReplayBundle
+    bundle: ReplayBundle
+    then: BundledMessage
+    now: BundledMessage
     player: ToolResultPlayer
-    wanted: SagaState | None
 
-    def first_difference(self) -> str:
-        """Describe how the replay differs from the recorded run; an empty string if it does not."""
-        if wrong := self._wrong_ending():
-            return wrong
-        if calls := next(self._different_calls(), None):
-            return f"{calls}\nNow {self._ending()}. {RECORD_AGAIN}"
-        if result := next(self._different_results(), None):
-            return f"{result}\nIf that value changes from run to run, match it with volatile=. {RECORD_AGAIN}"
-        if self.wanted:
-            # The saga has reached the wanted state, so the recorded ending does not matter.
-            return ""
-        if self.now.state == self.then.state and self.now.cause == self.then.cause:
-            return ""
-        cause = f" ({self.then.cause})" if self.then.cause else ""
-        return f"{self._ending()}, and was recorded as {self.then.state}{cause}. {RECORD_AGAIN}"
+    def all_differences(self) -> Iterator[Finding]:
+        """Yield the differences of a replay."""
+        return chain(
+            self._approvals(self.now, "a call asks for an approval that is not recorded"),
+            self._calls(self._calls_of(self.then), self._calls_of(self.now)),
+            self._approvals(self.then, "a call no longer asks for its approval"),
+            self._steps(),
+            self._dialogue(),
+            self._state(),
+        )
 
-    def difference_up_to(self, step_no: int) -> str:
-        """As ``first_difference``, for a run that is meant to differ after the call of this step."""
-        # Which of several parallel calls were made before that step is a matter of chance.
-        if not self.player.has_parallel_writes:
-            for number, (old, new) in enumerate(islice(self._paired_steps(), step_no), start=1):
-                if not (old and new and self._is_same_call(old, new)):
-                    return f"step {number} differs:\n{diff_of(_call_of(old), _call_of(new))}\n{RECORD_AGAIN}"
-        return self._wrong_ending()
+    def differences_before_ending(self) -> Iterator[Finding]:
+        """Yield the differences of a message that is meant to end differently. It must make the recorded steps."""
+        missing, _ = _unmatched(self.then.steps, self.now.steps, self._is_same_call)
+        for step in missing:
+            yield self._missing_call(step, self.now.steps)
+        if self.now.error == CallNotRecorded.__name__:
+            yield Finding(problem="the graph gets further than its recording")
 
-    def _wrong_ending(self) -> str:
-        """Say so if the saga has not reached the ``wanted`` state; otherwise an empty string."""
-        if self.wanted in {None, self.now.state}:
-            return ""
-        return f"it should end as {self.wanted}, but {self._ending()}"
+    def differences_without_saga(self) -> Iterator[Finding]:
+        """Yield the differences of a plain run, which has no steps and no approvals."""
+        then = self._calls_in_graph(self.then)
+        now = self._calls_in_graph(self.now)
+        writes = {step.tool for step in self.bundle.steps}
+        for call in _unmatched(then, now, self._is_same_call)[1]:
+            if call.tool in writes:
+                yield Finding(problem=f"{_title_of(call)} is called once more")
+        yield from self._calls(then, now)
+        yield from self._dialogue()
 
-    def _ending(self) -> str:
-        """Describe how the replayed saga has ended, with a hint if an undo has failed."""
-        ending = f"the saga ends as {self.now.state}"
-        if self.now.cause:
-            ending += f" ({self.now.cause}: {self.now.message})"
-        # Only the undo of a successful call gets the hint. That of an unanswered call may fail with correct code, as
-        # when the bundle can't say whether the undo would have found the effect.
-        failed = [step for step in self.now.steps if step.undo == "failed" and step.outcome is CallOutcome.DONE]
-        if not failed:
-            return ending
-        step = failed[-1]
-        if self.player.real.includes(step.tool):
-            hint = step.message
-        else:
-            # This undo is stubbed from the bundle, so it fails as recorded even after its code is repaired.
-            hint = f'to test its repair, pass real=["{step.tool}"]'
-        return f"{ending}; the undo of {step.tool} has failed: {hint}"
+    def _approvals(self, message: BundledMessage, problem: str) -> Iterator[Finding]:
+        """Yield a finding if this one of the two messages has an approval that the other lacks."""
+        expected = [each.question for each in self.then.approvals]
+        actual = [each.question for each in self.now.approvals]
+        is_same = self.player.replacements.is_same
+        pairs = [(old, new) for old in expected for new in actual if is_same(old, new)]
+        if any(all(each.question not in pair for pair in pairs) for each in message.approvals):
+            yield Finding(problem=problem, diff=self._diff(expected, actual))
 
-    def _different_calls(self) -> Iterator[str]:
-        """Describe each step that differs, and then each recorded call of any tool that the replay has not made."""
-        replacements = self.player.replacements
-        for number, (old, new) in enumerate(self._paired_steps(), start=1):
-            recorded = self._compared_part(old)
-            current = self._compared_part(new)
-            if not replacements.is_same(recorded, current):
-                yield f"step {number} differs:\n{diff_of(replacements.apply(recorded), current)}"
+    def _calls_of(self, message: BundledMessage) -> list[_Call]:
+        return [*self._calls_in_graph(message), *(step for step in message.steps if step.tool in self._outside_graph)]
 
-        for call in self.then.runs.tool_calls:
-            is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
-            # Say the tool ``plan_trip`` called ``search`` in the recorded run. If ``plan_trip`` is now stubbed, its
-            # code does not run, so the call of ``search`` is rightly missing.
-            outer_tools_ran = all(self.player.real.includes_undeclared(outer) for outer in call.inside)
-            if outer_tools_ran and not is_made:
-                yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"
-
-    def _different_results(self) -> Iterator[str]:
-        """Describe each result of a real tool that differs from the recorded one in more than ids and times."""
-        if self.wanted not in {None, self.then.state}:
-            # A run that is meant to end differently needs other results for that.
-            return
-        replacements = self.player.replacements
-        for old, new in chain(self._paired_steps(), self._paired_tool_calls()):
-            if old is None or new is None or not self.player.real.includes(old.tool):
-                continue
-            recorded = _result_of(old)
-            current = _result_of(new)
-            if not replacements.is_same_result(recorded, current, (old.args, new.args)):
-                yield f"the result of {old.tool} differs:\n{diff_of(replacements.apply(recorded), current)}"
-
-    def _paired_tool_calls(self) -> Iterator[tuple[RecordedToolCall, RecordedToolCall]]:
-        """Pair the recorded calls that are not steps, such as reads, with the equal calls of the replay, in order."""
-        of_steps = {step.tool for step in self.then.steps}
-        unpaired = list(self.now.runs.tool_calls)
-        for old in self.then.runs.tool_calls:
-            new = next((call for call in unpaired if self._is_same_call(old, call)), None)
-            if new is not None and old.tool not in of_steps:
-                unpaired.remove(new)
-                yield old, new
-
-    def changed_prompts(self) -> list[str]:
-        """Warn about nodes whose system prompt changed, since the recorded responses can't show the effect."""
-        recorded = {call.instructions for call in self.then.runs.model_calls}
-        if "" in recorded:
-            # The bundle is older than this field.
-            return []
-        nodes = dict.fromkeys(call.node for call in self.now.runs.model_calls if call.instructions not in recorded)
+    def _calls_in_graph(self, message: BundledMessage) -> list[_Call]:
+        # Say the tool ``plan_trip`` called ``search``. If ``plan_trip`` is recorded, that call is rightly missing.
+        runs = self.player.real.includes_undeclared
         return [
-            f"The system prompt of the node {node!r} has changed since the recording, so its model may now answer "
-            "differently. 'pytest --record-again' records it again."
-            for node in nodes
+            call for call in message.tool_calls if call.tool not in self._outside_graph and all(map(runs, call.inside))
         ]
 
-    def _compared_part(self, step: BundledStep | None) -> JsonObject | None:
-        if step is None:
-            return None
-        # A saga that is meant to end differently has other outcomes and undos.
-        ends_as_recorded = self.wanted in {None, self.then.state}
-        fields = {"tool", "args", "outcome", "undo"} if ends_as_recorded else {"tool", "args"}
-        return step.model_dump(mode="json", include=fields)
+    @cached_property
+    def _outside_graph(self) -> set[str]:
+        """The tools whose results only their steps have: those of workers and of the outbox, and pending ones."""
+        in_graph = {call.tool for message in self.bundle.messages for call in message.tool_calls}
+        return {step.tool for step in self.bundle.steps} - in_graph
 
-    def _paired_steps(self) -> Iterator[tuple[BundledStep | None, BundledStep | None]]:
-        """Pair recorded steps with new ones: in order, or by tool and arguments if the run has parallel calls."""
-        unpaired = list(self.now.steps)
-        in_any_order = self.player.has_parallel_writes
-        for old in self.then.steps:
-            if not unpaired:
-                yield old, None
-                continue
-            matching_indexes = [index for index, new in enumerate(unpaired) if self._is_same_call(old, new)]
-            index = matching_indexes[0] if matching_indexes and in_any_order else 0
-            new = unpaired.pop(index)
-            if index in matching_indexes:
-                # The arguments of later steps may have an id from this result.
-                self.player.replacements.learn(old.result, new.result, old.tool)
-            yield old, new
-        for new in unpaired:
-            yield None, new
+    def _calls(self, then: Sequence[_Call], now: Sequence[_Call]) -> Iterator[Finding]:
+        """Compare calls and real results. A paused node repeats its reads, so only ``_steps`` counts calls."""
+        unexpected = [new for new in now if not any(self._is_same_call(old, new) for old in then)]
+        for index, old in enumerate(then):
+            made = [new for new in now if self._is_same_call(old, new)]
+            if not made:
+                yield self._missing_call(old, unexpected)
+            elif self.player.real.includes(old.tool) and not any(self._is_same_result(old, new) for new in made):
+                repeats = sum((other.tool, other.args) == (old.tool, old.args) for other in then[:index])
+                new = made[min(repeats, len(made) - 1)]
+                diff = self._diff(_result_of(old), _result_of(new))
+                yield Finding(problem=f"{_title_of(new)} has another result", diff=diff, advice=_VOLATILE)
+        for new in unexpected:
+            yield Finding(
+                problem=f"{_title_of(new)} is called, and is not recorded", diff=self._diff(None, _call_of(new))
+            )
 
-    def _is_same_call(self, old: BundledStep | RecordedToolCall, new: BundledStep | RecordedToolCall) -> bool:
+    def _missing_call(self, old: _Call, unexpected: Sequence[_Call]) -> Finding:
+        instead = min(unexpected, key=lambda new: new.tool != old.tool, default=None)
+        problem = f"{_title_of(old)} is not called"
+        # If the tool was removed or its arguments are invalid, only the model is told why.
+        answers = [read.text for call in self.now.model_calls for read in call.after if read.tool == old.tool]
+        if answers and instead is None:
+            problem += f"; the last that the model has read of {old.tool} is {as_one_line(answers[-1])!r}"
+        return Finding(problem=problem, diff=self._diff(_call_of(old), instead and _call_of(instead)))
+
+    def _steps(self) -> Iterator[Finding]:
+        """Compare the steps with their outcomes and undos, and then the endings. Parallel steps have no order."""
+        then = self.then.steps
+        now = self.now.steps
+
+        def is_same(old: BundledStep, new: BundledStep) -> bool:
+            return self._is_same_call(old, new) and (old.outcome, old.undo) == (new.outcome, new.undo)
+
+        is_in_order = self.player.has_parallel_writes or all(map(is_same, then, now))
+        if any(_unmatched(then, now, is_same)) or not is_in_order:
+            yield Finding(problem="the steps differ", diff=diff_of([*map(line_of, then)], [*map(line_of, now)]))
+        yield from _different("the saga has another ending", _endings_of(self.then), _endings_of(self.now), eq)
+
+    def _dialogue(self) -> Iterator[Finding]:
+        then = self.then
+        now = self.now
+        matches = self.player.replacements.matches
+        yield from _different("other nodes call a model", _nodes_of(then), _nodes_of(now), eq)
+        if then.error != now.error:
+            yield Finding(problem="the graph's error differs", diff=diff_of(then.error.split(), now.error.split()))
+        yield from _different("the graph stops at other interrupts", then.questions, now.questions, matches)
+        if then.reply is not None and not matches(then.reply, now.reply):
+            yield Finding(problem="the reply differs", diff=self._diff(then.reply, now.reply), advice=_VOLATILE)
+
+    def _state(self) -> Iterator[Finding]:
+        if self.then.state_changes is None or self.now.state_changes is None:
+            return
+        args = ([step.args for step in self.then.steps], [step.args for step in self.now.steps])
+        is_same = partial(self.player.replacements.is_same_change, args=cast("tuple[JsonValue, JsonValue]", args))
+        problem = f"the providers' state differs after {', '.join(map(_title_of, self.now.steps)) or 'this message'}"
+        for finding in _different(problem, self.then.state_changes, self.now.state_changes, is_same):
+            yield finding.model_copy(update={"advice": _VOLATILE})
+
+    def _is_same_call(self, old: _Call, new: _Call) -> bool:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
 
+    def _is_same_result(self, old: _Call, new: _Call) -> bool:
+        return self.player.replacements.is_same_result(_result_of(old), _result_of(new), (old.args, new.args))
 
-def _result_of(call: BundledStep | RecordedToolCall) -> JsonValue:
-    """What a call has returned, without the encoded copy that keeps its Python types."""
-    if isinstance(call, RecordedToolCall) and call.message is not None:
-        content = call.message.get("content")
-        # As JSON, the order of an object's fields does not matter.
-        with suppress(ValueError):
-            return {"result": json.loads(str(content))}
-        return {"result": content}
-    return {name: value for name, value in (call.result or {}).items() if name != EXACT_VALUE}
+    def _diff(self, recorded: JsonValue, current: JsonValue) -> tuple[str, ...]:
+        return diff_of(lines_of(self.player.replacements.apply(recorded)), lines_of(current))
 
 
-def _call_of(call: BundledStep | RecordedToolCall | None) -> JsonObject | None:
-    return None if call is None else {"tool": call.tool, "args": call.args}
+def changed_prompts(then: Sequence[BundledMessage], now: Sequence[BundledMessage]) -> Iterator[str]:
+    """Warn about nodes whose system prompt has changed, since the recorded responses can't show the effect."""
+    recorded = {call.instructions for message in then for call in message.model_calls}
+    calls = [call for message in now for call in message.model_calls]
+    for node in dict.fromkeys(call.node for call in calls if recorded.isdisjoint({"", call.instructions})):
+        yield f"Not tested: the system prompt of the node {node!r} has changed. --record-again asks the real model."
+
+
+def line_of(step: BundledStep) -> str:
+    """A step with its outcome and its undo."""
+    undo = "" if step.undo == "none" else f"; undo: {step.undo}"
+    return f"{_title_of(step)}: {step.outcome}{undo}"
+
+
+def _different(problem: str, then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> Iterator[Finding]:
+    """Yield a finding unless two lists have the same items, in any order."""
+    missing, unexpected = _unmatched(then, now, is_same)
+    if missing or unexpected:
+        yield Finding(problem=problem, diff=diff_of([*map(str, missing)], [*map(str, unexpected)]))
+
+
+def _unmatched(then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> tuple[list[T], list[T]]:
+    """Pair the items of two lists, and return what is left of each."""
+    missing: list[T] = []
+    unexpected = [*now]
+    for old in then:
+        if same := [new for new in unexpected if is_same(old, new)]:
+            unexpected.remove(old if old in same else same[0])
+        else:
+            missing.append(old)
+    return missing, unexpected
+
+
+def _endings_of(message: BundledMessage) -> list[str]:
+    # Only a served turn may have a saga without a step.
+    return [f"{saga.state} ({saga.cause})" if saga.cause else saga.state for saga in message.sagas if saga.steps]
+
+
+def _nodes_of(message: BundledMessage) -> list[str]:
+    return [call.node for call in message.model_calls]
+
+
+def _result_of(call: _Call) -> JsonValue:
+    """What a call has returned or raised, without the encoded copy that keeps its Python types."""
+    match call:
+        case RecordedToolCall(error=RecordedError() as error):
+            return {"raised": f"{error.type.rpartition('.')[2]}: {error.message}"}
+        case RecordedToolCall(message={"content": content}):
+            # As JSON, the order of an object's fields does not matter.
+            with suppress(ValueError):
+                return {"result": json.loads(str(content))}
+            return {"result": content}
+        case _:
+            return {name: value for name, value in (call.result or {}).items() if name != EXACT_VALUE}
+
+
+def _call_of(call: _Call) -> JsonObject:
+    return {call.tool: call.args}
+
+
+def _title_of(call: _Call) -> str:
+    return describe_call(call.tool, call.args if isinstance(call.args, dict) else {"input": call.args})

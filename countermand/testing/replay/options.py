@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from typing import cast
 
 from langchain_core.tools import BaseTool
 
@@ -25,24 +26,21 @@ class ReplayOptionInvalid(CountermandError):
 
 @dataclass(frozen=True, kw_only=True)
 class ReplayOptions:
-    """How to run a bundle. The fields are the arguments of ``replay_bundle``."""
+    """How to run a conversation. The fields are the arguments of ``replay_bundle`` and ``check``."""
 
-    ending: SagaState | None = None
-    real: Collection[str] = ()
-    tools: Collection[BaseTool] = ()
     state: Callable[[], object] | None = None
-    fault: str = ""
+    stage: Callable[[], object] | None = None
+    recorded: Collection[str] = ()
+    tools: Collection[BaseTool] = ()
+    ending: SagaState | None = None
     volatile: str = ""
     context: object = None
-    record: bool = False
 
     def __post_init__(self) -> None:
-        if isinstance(self.real, str):
-            raise TypeError(f"real is {self.real!r}: pass a list of names, such as ['book_*']")
-        if self.state and not self.real:
-            raise ReplayOptionInvalid(
-                "a state shows only what real tools do: name them with real= or --real, such as '*'"
-            )
+        if isinstance(self.recorded, str):
+            raise TypeError(f"recorded is {self.recorded!r}: pass a list of names, such as ['search_*']")
+        if not isinstance(cast("object", self.state), Callable | None):
+            raise TypeError(f"state is a {type(self.state).__name__}: pass the function that returns it")
         try:
             re.compile(self.volatile)
         except re.error as error:
@@ -50,51 +48,46 @@ class ReplayOptions:
                 f"volatile is {self.volatile!r}, which is no regular expression: {error}"
             ) from error
 
-    def real_tools(self, bundle: ReplayBundle, reads: Collection[str], handoffs: Collection[str]) -> RealTools:
-        """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``ReplayOptionInvalid``."""
-        tools = bundle.tools | {lookup.tool for lookup in bundle.lookups}
-        for pattern in self.real:
-            if not any(fnmatchcase(name, pattern) for name in tools):
-                known = ", ".join(sorted(tools))
-                raise ReplayOptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
-        # ``part_of_graph`` names the undeclared tools that must run because no result can replace them, such as a
-        # handoff. But a file alone must not make a tool run: the user has to list it in ``real``, or the graph's code
-        # has to call it harmless, in ``reads`` or by marking it as a handoff.
-        steering = set(handoffs)
-        for pattern in reads:
-            steering.update(name for name in bundle.runs.part_of_graph if fnmatchcase(name, pattern))
-        real = RealTools(["*"] if self.record else self.real, steering)
+    @property
+    def observes_providers(self) -> bool:
+        """Whether there is a state to judge by: the user's, or what the probes find, which only real tools may ask."""
+        return self.state is not None or not self.recorded
 
-        needed = sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)})
-        if needed:
+    def real_tools(self, bundle: ReplayBundle, harmless: Collection[str]) -> RealTools:
+        """The tools that run, given the patterns of the graph's reads and handoffs. Raises ``ReplayOptionInvalid``."""
+        for pattern in {*self.recorded} - {"*"}:
+            if not any(fnmatchcase(name, pattern.removeprefix("!")) for name in bundle.tools):
+                known = ", ".join(sorted(bundle.tools))
+                raise ReplayOptionInvalid(f"recorded has {pattern!r}, but the bundle's tools are {known}")
+        # No result can replace a handoff. But a file alone must not make a tool run: the user has to allow that, or the
+        # graph's code has to call the tool harmless.
+        steering = {name for name in bundle.part_of_graph for pattern in harmless if fnmatchcase(name, pattern)}
+        real = RealTools(self.recorded, steering)
+
+        if needed := [name for name in bundle.part_of_graph if not real.includes_undeclared(name)]:
             raise ReplayOptionInvalid(
                 f"the bundle has no results for {', '.join(needed)}, which steer the graph or call other tools: "
-                "let them run with real= or --real, or list them in wrap(reads=[...])"
+                f"to let each run, add an exception such as '!{needed[0]}' to recorded= or --recorded"
             )
         return real
 
-    def fault_point(self, bundle: ReplayBundle, real: RealTools) -> FaultPoint:
-        """Where to inject the ``fault``. Raises ``ReplayOptionInvalid``."""
-        if not self.fault:
-            return FaultPoint(InjectedFault.NONE)
-        target, _, kind = self.fault.partition(":")
-        fault = _KINDS.get(kind.replace(" ", "-") or "refusal")
-        if fault is None:
-            raise ReplayOptionInvalid(f"the fault's kind is {kind!r}: use one of {', '.join(_KINDS)}")
 
-        called = [step.tool for step in bundle.steps]
-        # The target is the name of a tool, or the number of a step.
-        indexes = [index for index, tool in enumerate(called) if target in {tool, str(index + 1)}]
-        if not indexes:
-            steps = ", ".join(f"{number} {tool}" for number, tool in enumerate(called, start=1)) or "none"
-            raise ReplayOptionInvalid(
-                f"the fault is at {target!r}: use the tool or the number of a step; they are {steps}"
-            )
+def fault_point(fault: str, bundle: ReplayBundle, real: RealTools) -> FaultPoint:
+    """Read a fault such as ``book``, ``2:kill`` or ``2-book:rollback``. Raises ``ReplayOptionInvalid``."""
+    target, _, name = fault.partition(":")
+    kind = _KINDS.get(name.replace(" ", "-") or "refusal")
+    if kind is None:
+        raise ReplayOptionInvalid(f"the fault's kind is {name!r}: use one of {', '.join(_KINDS)}")
 
-        index = indexes[0]
-        tool = called[index]
-        if fault in _AT_THE_PROVIDER and not real.includes(tool):
-            raise ReplayOptionInvalid(
-                f"only the provider knows the outcome of a {fault}: let {tool} run with real= or --real"
-            )
-        return FaultPoint(fault, tool, earlier=called[:index].count(tool))
+    called = [step.tool for step in bundle.steps]
+    labels = [f"{number}-{tool}" for number, tool in enumerate(called, start=1)]
+    index = next((index for index, label in enumerate(labels) if target in {label, *label.split("-", 1)}), None)
+    if index is None:
+        raise ReplayOptionInvalid(
+            f"the fault is at {target!r}: use the tool or the number of a step; they are {', '.join(labels) or 'none'}"
+        )
+
+    tool = called[index]
+    if kind in _AT_THE_PROVIDER and not real.includes(tool):
+        raise ReplayOptionInvalid(f"only the provider knows the outcome of a {kind}, so {tool} can't be recorded")
+    return FaultPoint(kind, tool, earlier=called[:index].count(tool))

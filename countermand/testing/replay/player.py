@@ -7,42 +7,42 @@ tool knows nothing of Countermand, so its code is replaced during the replay (``
 """
 
 import inspect
-import json
 import threading
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from difflib import unified_diff
+from datetime import timedelta
 from fnmatch import fnmatchcase
 from functools import wraps
 from itertools import combinations
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from uuid import UUID
 
 from langchain_core.messages import ToolMessage
-from langchain_core.runnables import ensure_config
+from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
-from langgraph.prebuilt import ToolNode
-from langgraph.pregel import Pregel
 from pydantic import JsonValue
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.tool_runner import running_tool
-from countermand.agents.langgraph.graph_tools import tool_nodes_in, unwrapped
+from countermand.agents.langgraph.graph_tools import tool_nodes_in
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.run_recorder import (
+    RecordedRun,
     RecordedToolCall,
     RunRecorder,
     for_recording,
     results_of,
 )
 from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.serialization import load
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.testing.recorded_responses import CallNotRecorded, error_of, replacing
-from countermand.testing.replay.bundle import BundledLookup, BundledStep, ReplayBundle
+from countermand.testing.replay.bundle import BundledLookup, BundledMessage, BundledStep, ReplayBundle
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_plain
 from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation
 
@@ -52,49 +52,70 @@ _IS_STUBBED = "countermand_stand_in"
 """Marks a tool's metadata while the tool is stubbed. Callbacks get the metadata, but not the tool."""
 
 
+_AT_ONCE = timedelta(milliseconds=1)
+
+
 @dataclass(frozen=True)
 class RealTools:
-    """The tools whose own code runs in a replay.
+    """The tools whose own code runs in a replay: all but the ``recorded`` ones.
 
     Attributes:
-        patterns: The names, or patterns of names, that the user has chosen.
-        steering: Undeclared tools that are part of the graph, such as handoffs, and that its code lists as reads.
+        recorded: Names, or patterns of names. One that begins with ``!`` makes an exception, as in ``.gitignore``.
+        undeclared: Tools that run all the same if they are undeclared, such as handoffs.
     """
 
-    patterns: Collection[str]
-    steering: Collection[str]
+    recorded: Collection[str] = ()
+    undeclared: Collection[str] = ()
 
     def includes(self, tool: str) -> bool:
-        """Whether the user has chosen a tool."""
-        return any(fnmatchcase(tool, pattern) for pattern in self.patterns)
+        """Whether a declared tool's own code runs."""
+        matching = [pattern for pattern in self.recorded if fnmatchcase(tool, pattern.removeprefix("!"))]
+        return not matching or any(pattern.startswith("!") for pattern in matching)
 
     def includes_undeclared(self, tool: str) -> bool:
         """Whether an undeclared tool's own code runs."""
-        return tool in self.steering or self.includes(tool)
+        return tool in self.undeclared or self.includes(tool)
+
+
+class ObservedAttempt(NamedTuple):
+    """What the code of a declared tool has returned, or the ``error`` that it has raised."""
+
+    invocation: ToolInvocation
+    result: object = None
+    error: Exception | None = None
 
 
 class ToolResultPlayer(RunRecorder):
-    """Returns recorded results for the tools that are not ``real``, and records the new run.
+    """Returns recorded results for the tools that are not ``real``, and records the new runs.
+
+    Args:
+        shortens_waits: Whether the providers show each change at once, so that no saga needs to wait for one.
 
     Attributes:
-        missing: A message about the first call without a recorded result; empty if there is none.
-        models_started: The number of model calls that the graph has begun.
-        unreachable: A message about the first undeclared tool that was refused because it has no stub.
+        runs: The runs of each message so far.
+        attempts: The last attempt at each step, by the step's key.
+        unreachable: The first undeclared tool that was refused because it has no stub.
+        inbox: Called with each request for an approval, before its run is interrupted.
     """
 
     # By default LangChain only logs a callback's exception. ``on_tool_start`` needs its exception to stop the tool.
     raise_error = True
 
-    def __init__(self, bundle: ReplayBundle, replacements: GeneratedValueMap, real: RealTools) -> None:
+    def __init__(self, bundle: ReplayBundle, real: RealTools, *, shortens_waits: bool) -> None:
         super().__init__()
         self.real = real
-        self.replacements = replacements
-        self.missing = ""
-        self.models_started = 0
+        self.replacements = GeneratedValueMap()
+        self.runs: list[list[RecordedRun]] = []
+        self.attempts: dict[str, ObservedAttempt] = {}
         self.unreachable = ""
+        self.inbox: Callable[[ApprovalRequest], Awaitable[None]] | None = None
         self._bundle = bundle
-        self._unused = [*bundle.runs.tool_calls]
-        self._unused_lookups = [*bundle.lookups]
+        self._shortens_waits = shortens_waits
+        self._patches = ExitStack()
+        self._calls: Sequence[RecordedToolCall] = ()
+        self._unused: list[RecordedToolCall] = []
+        self._lookups = [lookup for saga in bundle.sagas for lookup in saga.lookups]
+        self._unused_lookups = [*self._lookups]
         self._positions_of_writes: set[TaskPosition] = set()
         # The model's id for each call that a stub handles, by LangChain's id of the tool's run.
         self._call_ids: dict[UUID | None, str | None] = {}
@@ -105,18 +126,37 @@ class ToolResultPlayer(RunRecorder):
         """Whether the new run has made compensable calls in parallel, so that their order is a matter of chance."""
         return any(_are_parallel(*pair) for pair in combinations(self._positions_of_writes, 2))
 
-    def approves(self, tool: str, args: JsonObject) -> bool:
-        """Approve a call if the recorded run called its tool. A call that was rejected then left no step."""
-        # Nor did one whose object could not be read after its approval. That read stops it now too.
-        unreadable = [each for each in self._bundle.lookups if each.kind == "read" and each.error is not None]
-        masked = for_recording(args)
-        is_unreadable = any(each.tool == tool and self.replacements.is_same(each.args, masked) for each in unreadable)
-        return tool in self._bundle.tools or is_unreadable
+    def restart(self, replacements: GeneratedValueMap) -> None:
+        """Begin a conversation."""
+        self.replacements = replacements
+        self.runs = []
+
+    def begin_message(self, message: BundledMessage) -> None:
+        """Answer the next calls with the results of this message."""
+        self.runs.append([])
+        self._calls = message.tool_calls
+        self._unused = [*message.tool_calls]
+
+    @override
+    def begin(self, graph: AnyGraph, given: object, config: RunnableConfig, context: object) -> None:
+        super().begin(graph, given, config, context)
+        self.runs[-1].append(self.recorded)
+
+    @override
+    async def on_approval_request(self, approval: ApprovalRequest) -> None:
+        await super().on_approval_request(approval)
+        if self.inbox:
+            await self.inbox(approval)
+
+    @override
+    async def save(self, store: object, conversation: str) -> None:
+        """Store nothing: a replay's runs stay in ``runs``."""
 
     def find_step(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep | None:
-        """Find the recorded step with these arguments. Of several equal steps, prefer the one with this number."""
+        """Find the recorded step with these arguments. Of equal steps, prefer the current saga's with this number."""
         masked = for_recording(args)
-        with_number = self._bundle.steps[number - 1 : number]  # Empty without a number.
+        unfinished = [saga for message in self._bundle.messages[len(self.runs) - 1 :] for saga in message.sagas]
+        with_number = unfinished[0].steps[number - 1 : number] if unfinished else ()  # Empty without a number.
         for step in (*with_number, *self._bundle.steps):
             if step.tool == tool and self.replacements.is_same(step.args, masked):
                 return step
@@ -136,7 +176,7 @@ class ToolResultPlayer(RunRecorder):
             is_same_kind = (recorded.tool, recorded.kind) == (asked.tool, asked.kind)
             return is_same_kind and self.replacements.is_same(recorded.args, asked.args)
 
-        recorded = self._take_next(matches, self._unused_lookups, self._bundle.lookups)
+        recorded = self._take_next(matches, self._unused_lookups, self._lookups)
         if recorded is None and asked.kind == "price":
             self._fail(asked.tool, asked.args)
         # Any other lookup passes. If its call is new, that call then fails, with a better message.
@@ -149,7 +189,18 @@ class ToolResultPlayer(RunRecorder):
         """Route a declared tool's code through ``attempt``, and record its position for ``has_parallel_writes``."""
         if invocation.tool.declaration.undo:
             self._positions_of_writes.add(position)
+        self._shorten_waits(invocation.tool.declaration)
         return super().watch(invocation, position)
+
+    def _shorten_waits(self, tool: ToolSpec) -> None:
+        """Keep sagas from waiting for a tool's late or hidden effects, until ``stubbing_tools`` ends.
+
+        They still make their last check. An injected late request has arrived by then.
+        """
+        if self._shortens_waits:
+            with self._lock:
+                self._patches.enter_context(replacing(tool, "lands_within", _AT_ONCE))
+                self._patches.enter_context(replacing(tool, "visible_within", _AT_ONCE))
 
     @override
     @contextmanager
@@ -162,26 +213,31 @@ class ToolResultPlayer(RunRecorder):
         name = invocation.tool.name
         args = for_recording(invocation.chosen)
         is_real = self.real.includes(name)
+        key = step.step_key if step else ""
         with super().attempt(invocation, step) as returned:
             if not is_real:
-                result = _restored(results_of(invocation), self._result_of(name, args, is_step=step is not None))
+                result = _restored(results_of(invocation), self._result_of(name, args))
                 # JSON has turned the pair of content and artifact into a list.
                 has_artifact = invocation.tool.response_format == "content_and_artifact"
                 returned.append(tuple(cast("Any", result)) if has_artifact else result)
-            yield returned
+            try:
+                yield returned
+            except Exception as error:
+                self.attempts[key] = ObservedAttempt(invocation, error=error)
+                raise
+        self.attempts[key] = ObservedAttempt(invocation, returned[0])
 
         if is_real and (recorded := self._take(name, args)):
-            current = self.recorded.tool_calls[-1]
-            self.replacements.learn(recorded.result, current.result, name)
+            # A parallel call may have been recorded since.
+            own = [call for call in self.recorded.tool_calls if (call.tool, call.args) == (name, args)]
+            self.replacements.learn(recorded.result, own[-1].result if own else None, name)
 
-    def _result_of(self, tool: str, args: JsonValue, *, is_step: bool) -> JsonObject:
+    def _result_of(self, tool: str, args: JsonValue) -> JsonObject:
         """Return the recorded result of a declared tool's call, or raise its recorded error."""
         if recorded := self._take(tool, args):
             if recorded.error is not None:
                 raise error_of(recorded.error)
             return recorded.result or {}
-        if not is_step:
-            self._fail(tool, args)
         # Say the tool returned ``Pending``, and the provider finished later. The recorder has then seen no result, but
         # the saga's step has one, or else the message of the failure.
         step = self.step_of(tool, args)
@@ -189,12 +245,7 @@ class ToolResultPlayer(RunRecorder):
             raise ToolRefused(step.message)
         return step.result
 
-    # Undeclared tools and models.
-
-    @override
-    def on_chat_model_start(self, *given: Any, **named: Any) -> None:
-        self.models_started += 1
-        super().on_chat_model_start(*given, **named)
+    # Undeclared tools.
 
     @override
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, **named: Any) -> None:
@@ -214,26 +265,19 @@ class ToolResultPlayer(RunRecorder):
         # The tool's own code would run next, and only an exception from this callback prevents that.
         if name not in self._bundle.tools:
             self._fail(name, self._undeclared[run_id].args)
-        self.unreachable = self.unreachable or (
-            f"{name} was not called: the bundle can't answer for an undeclared tool that is neither in a ToolNode nor "
-            "in the module of a node. Pass the tool in tools=[...], or let it run with real= or --real"
-        )
-        raise CallNotRecorded(self.unreachable)
+        self.unreachable = self.unreachable or name
+        raise CallNotRecorded(f"{name} has no stub")
 
     @contextmanager
-    def stubbing_tools(self, graph: AnyGraph, given: Iterable[BaseTool]) -> Generator[None]:
-        """Make the undeclared tools return their recorded results, for the duration of a block.
+    def stubbing_tools(self, tools: Iterable[BaseTool]) -> Generator[None]:
+        """Make undeclared tools return their recorded results, for the duration of a block.
 
-        LangChain has no hook that supplies a tool's result, so each tool object's code is stubbed. These objects
-        are the ``given`` ones, those in the graph's tool nodes, and those in the modules of its nodes.
+        LangChain has no hook that supplies a tool's result, so each tool object's code is stubbed.
         """
-        recorded_names = self._bundle.tools
-        with ExitStack() as stack:
-            for tool in _undeclared_tools_in([*given, graph, *_variables_around(graph)]):
+        with self._patches as stack:
+            for tool in tools:
                 metadata = tool.metadata or {}
-                needs_stub = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
-                # A tool may be found twice, in the graph and in its module, and gets only one stub.
-                if needs_stub and _IS_STUBBED not in metadata:
+                if not self.real.includes_undeclared(tool.name):
                     stack.enter_context(replacing(tool, "metadata", metadata | {_IS_STUBBED: True}))
                     stack.enter_context(replacing(tool, "_run", self._stub(tool, "_run")))
                     stack.enter_context(replacing(tool, "_arun", self._stub(tool, "_arun")))
@@ -284,7 +328,7 @@ class ToolResultPlayer(RunRecorder):
         def matches(call: RecordedToolCall) -> bool:
             return call.tool == tool and self.replacements.is_same(call.args, args)
 
-        return self._take_next(matches, self._unused, self._bundle.runs.tool_calls)
+        return self._take_next(matches, self._unused, self._calls)
 
     def _take_next(self, matches: Callable[[T], bool], unused: list[T], recorded: Sequence[T]) -> T | None:
         """Remove the first match from ``unused``. If all are used, as in a retry, return the last recorded one."""
@@ -295,57 +339,15 @@ class ToolResultPlayer(RunRecorder):
         return next(filter(matches, reversed(recorded)), None)
 
     def _fail(self, tool: str, args: JsonValue) -> NoReturn:
-        """Raise ``CallNotRecorded``. The first such call is kept in ``missing``, since the graph may catch errors."""
-        if not self.missing:
-            diff = diff_of(self._expected_instead(tool), {"tool": tool, "args": args})
-            self.missing = f"a call of {tool} is not recorded:\n{diff}"
+        """Raise ``CallNotRecorded``. The call is recorded for the comparison, since the graph may catch that."""
+        self.recorded.tool_calls.append(RecordedToolCall(tool=tool, args=args))
         raise CallNotRecorded(f"this call of {tool} is not recorded")
 
-    def _expected_instead(self, tool: str) -> JsonValue:
-        """Return the recorded call to show next to one that is not recorded: of the same tool, or else the next."""
-        # A tool over pydantic models runs on the worker, and not in the graph. Its calls are recorded only as steps.
-        of_same_tool = [call for call in (*self._unused, *self._bundle.steps) if call.tool == tool]
-        candidates = of_same_tool or self._unused
-        if not candidates:
-            return None
-        expected = candidates[0]
-        return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
 
-
-def _variables_around(graph: AnyGraph) -> Iterator[object]:
-    """Yield the tools and graphs in the modules that define a graph's nodes and tools, whose code may call them."""
-    tools = [getattr(tool, "wrapped", tool) for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
-    runnables = [*tools, *(unwrapped(node.bound) for node in graph.nodes.values())]
-    functions = [getattr(runnable, name, None) for runnable in runnables for name in ("func", "afunc", "coroutine")]
-    for function in filter(None, functions):
-        variables: dict[str, Any] = getattr(inspect.unwrap(function), "__globals__", {})
-        for variable in variables.copy().values():
-            values: Sequence[object] = variable if type(variable) in (list, tuple) else [variable]
-            # Not ``isinstance``, which would evaluate a lazy proxy.
-            yield from (value for value in values if issubclass(type(value), BaseTool | ToolNode | Pregel))
-    for _, subgraph in cast("Iterable[tuple[str, object]]", graph.get_subgraphs()):
-        if isinstance(subgraph, Pregel):
-            yield from _variables_around(cast("AnyGraph", subgraph))
-
-
-def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:
-    """Yield the undeclared tools among these values, and in the tool nodes and graphs among them."""
-    for value in values:
-        if isinstance(value, ToolNode):
-            yield from _undeclared_tools_in(value.tools_by_name.values())
-        elif isinstance(value, Pregel):
-            yield from _undeclared_tools_in(tool_nodes_in(cast("AnyGraph", value)))
-        elif isinstance(value, BaseTool) and not isinstance(value, SagaTool):
-            yield value
-
-
-def diff_of(recorded: JsonValue, current: JsonValue) -> str:
-    """A unified diff of two values. None stands for a call or a step that does not exist."""
-
-    def lines(value: JsonValue) -> list[str]:
-        return json.dumps(value, indent=2, ensure_ascii=False).splitlines() if value else []
-
-    return "\n".join(unified_diff(lines(recorded), lines(current), fromfile="recorded", tofile="now", lineterm=""))
+def undeclared_tools_in(graph: AnyGraph | None) -> list[BaseTool]:
+    """The undeclared tools of a graph's tool nodes."""
+    nodes = tool_nodes_in(graph) if graph else ()
+    return [tool for node in nodes for tool in node.tools_by_name.values() if not isinstance(tool, SagaTool)]
 
 
 def _restored(results: AnyResultSerializer, recorded: JsonObject) -> object:

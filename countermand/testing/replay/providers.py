@@ -41,8 +41,9 @@ _AS_RECORDED = "as in the recorded run"
 class RecordedProviders(ToolInterceptor):
     """Returns the outputs in a bundle for the activities of the tools that are not real."""
 
-    def __init__(self, player: ToolResultPlayer, sagas: Countermand) -> None:
+    def __init__(self, player: ToolResultPlayer, sagas: Countermand, *, is_plain: bool) -> None:
         super().__init__()
+        self._is_plain = is_plain
         self._player = player
         self._sagas = sagas
 
@@ -88,6 +89,9 @@ class RecordedProviders(ToolInterceptor):
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         """Run or stub the activity of a step's call."""
+        if self._is_plain:
+            # A node has begun a ``transaction()`` of its own, whose calls the player does not see.
+            raise CallNotRecorded("a run without Countermand makes no step")
         tool = activity.info().activity_type
         step: StepInput = input_of(given, StepInput)
         is_real = self._player.real.includes(tool)

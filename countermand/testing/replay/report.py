@@ -1,56 +1,90 @@
-"""What happened in a replay."""
+"""The result of a replay or a check."""
 
+import json
+import textwrap
+from collections.abc import Sequence
+from difflib import unified_diff
+
+from pydantic import JsonValue
 from typing_extensions import override
 
-from countermand.agents.langgraph.transaction.rollback_notices import describe_call
-from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.types import FrozenModel
-from countermand.testing.replay.bundle import BundledStep
+from countermand.testing.fault_injection import InjectedFault
+from countermand.testing.replay.bundle import BundledSaga
 
 
-class ReplayReport(FrozenModel):
-    """The result of running a bundle; ``replay run`` prints its text, or its JSON.
+class Finding(FrozenModel):
+    """Why a test fails.
 
     Attributes:
-        state: How the saga has ended; None if the run made no step.
-        cause: Why it did not commit, with the ``message``.
-        steps: Its calls, each with its outcome and its undo.
-        residuals: The effects that the saga does not know to be gone.
-        difference: The first difference from the bundle; empty if there is none.
-        gaps: What is wrong with the undos, such as an effect that is still in the providers' state.
-        warnings: What has changed since the recording, and can't fail a replay: a system prompt.
-        untested: What this replay can't show.
+        message: The user's message at which it does, if that is known.
+        problem: What is wrong, and with which call.
+        diff: The expected values, after ``-``, and the actual ones, after ``+``.
+        advice: What to repair or to declare.
     """
 
-    state: SagaState | None = None
-    cause: CauseKind | None = None
     message: str = ""
-    steps: tuple[BundledStep, ...] = ()
-    residuals: tuple[str, ...] = ()
-    difference: str = ""
-    gaps: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-    untested: tuple[str, ...] = ()
-
-    @property
-    def problems(self) -> list[str]:
-        """All reasons for which a test fails."""
-        return [self.difference, *self.gaps] if self.difference else [*self.gaps]
+    problem: str
+    diff: tuple[str, ...] = ()
+    advice: str = ""
 
     @override
     def __str__(self) -> str:
-        lines = [_line_of(number, step) for number, step in enumerate(self.steps, start=1)]
-        if self.state is None:
-            lines.append("The run has made no step.")
-        elif self.cause is None:
-            lines.append(f"The saga ends as {self.state}.")
-        else:
-            lines.append(f"The saga ends as {self.state}: {self.message}")
-        lines += [f"Residual: {residual}" for residual in self.residuals]
-        lines += [f"Failed: {problem}" for problem in self.problems]
-        return "\n".join([*lines, *self.warnings, *self.untested])
+        lines = [self.message, self.problem, *(f"  {line}" for line in self.diff), self.advice]
+        return "\n".join(filter(None, lines))
 
 
-def _line_of(number: int, step: BundledStep) -> str:
-    undo = "" if step.undo == "none" else f"; undo: {step.undo}"
-    return f"{number} {describe_call(step.tool, step.args)}: {step.outcome}{undo}"
+class RunReport(FrozenModel):
+    """One run of a conversation.
+
+    Attributes:
+        name: Such as ``lost response at 2 book(item='hotel')``.
+        fault: What was injected.
+        finding: Its first problem; None if it has passed.
+        sagas: Its sagas, as they were when the conversation ended.
+        notes: What it could not test, and differences that fail no test.
+    """
+
+    name: str
+    fault: InjectedFault = InjectedFault.NONE
+    finding: Finding | None = None
+    sagas: tuple[BundledSaga, ...] = ()
+    notes: tuple[str, ...] = ()
+
+    @override
+    def __str__(self) -> str:
+        details = [str(self.finding), *self.notes] if self.finding else self.notes
+        verdict = "FAILED" if self.finding else "PASSED"
+        return "\n".join([f"{verdict} {self.name}", *(textwrap.indent(detail, "    ") for detail in details)])
+
+
+class CheckReport(FrozenModel):
+    """All runs of a ``check``, in order."""
+
+    runs: tuple[RunReport, ...]
+
+    @property
+    def passed(self) -> bool:
+        """Whether no run has a finding."""
+        return not any(run.finding for run in self.runs)
+
+    @property
+    def summary(self) -> str:
+        """Such as ``2 failed, 7 passed``."""
+        failed = sum(bool(run.finding) for run in self.runs)
+        return f"{failed} failed, {len(self.runs) - failed} passed"
+
+    @override
+    def __str__(self) -> str:
+        return "\n".join([*map(str, self.runs), self.summary])
+
+
+def diff_of(expected: Sequence[str], actual: Sequence[str]) -> tuple[str, ...]:
+    """A unified diff of two lists of lines, without line numbers."""
+    lines = unified_diff(expected, actual, fromfile="expected", tofile="actual", lineterm="")
+    return tuple(line for line in lines if not line.startswith("@@"))
+
+
+def lines_of(value: JsonValue) -> list[str]:
+    """A value as indented JSON, for ``diff_of``; no line for None."""
+    return [] if value is None else json.dumps(value, indent=2, ensure_ascii=False, sort_keys=True).splitlines()

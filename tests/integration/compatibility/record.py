@@ -18,11 +18,11 @@ from temporalio.worker import Worker
 from countermand import Countermand, SagaRolledBack
 from countermand.agents.chat.session_state import SessionInput
 from countermand.agents.chat.workflows.chat_session import start_session
-from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.runtime.client import options_of
 from countermand.runtime.databases import open_checkpoints
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, trust
-from countermand.testing.replay.bundle import make_bundle
+from countermand.testing.replay.bundling import make_bundle
 from countermand.testing.servers import until
 from tests.integration.compatibility.deployment import (
     NAMESPACE,
@@ -119,7 +119,7 @@ async def _save_bundle(travel: Deployment, name: str, file: Path) -> None:
     report = await travel.sagas.areport(travel.agent, thread(name))
     assert report is not None
     with closing(open_checkpoints(travel.sagas.settings)) as store:
-        bundle = await make_bundle(await travel.sagas.client(), report.id, read_runs(store, report.id))
+        bundle = await make_bundle(await travel.sagas.client(), read_conversation(store, report.id))
     bundle.save(file)
 
 

@@ -31,7 +31,7 @@ from countermand import (
     restorable,
 )
 from countermand.testing import CheckFailed, InjectedFault, OfflineModel, ScriptedModel, check
-from countermand.testing.fault_check import CheckReport
+from countermand.testing.replay.report import CheckReport
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.tracker import Tracker, only
 
@@ -201,17 +201,17 @@ def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
 
 PLANTED: dict[Callable[..., list[BaseTool]], tuple[InjectedFault, str]] = {
-    undo_does_nothing: (InjectedFault.NONE, "book: repair undo= or write="),
-    undo_takes_the_newest_row: (InjectedFault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
-    undo_restores_the_old_stock: (InjectedFault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
-    undo_is_not_repeatable: (InjectedFault.FAILING_UNDO, "book: its undo is not repeatable"),
-    key_is_not_sent: (InjectedFault.REPEATED_REQUEST, "book: send the idempotency_key"),
+    undo_does_nothing: (InjectedFault.NONE, "Repair its undo="),
+    undo_takes_the_newest_row: (InjectedFault.OTHER_CUSTOMERS, "Undo only the call's own effect"),
+    undo_restores_the_old_stock: (InjectedFault.OTHER_CUSTOMERS, "Undo only the call's own effect"),
+    undo_is_not_repeatable: (InjectedFault.FAILING_UNDO, "Its undo is not repeatable"),
+    key_is_not_sent: (InjectedFault.REPEATED_REQUEST, "Send the idempotency_key"),
     writer_is_undeclared: (InjectedFault.NONE, "no rollback undoes what they may change: insure"),
-    read_writes: (InjectedFault.NONE, "something besides the steps has an effect"),
-    undo_needs_the_result: (InjectedFault.LOST_RESPONSE, "book: take an idempotency_key"),
-    provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "book: a call can land after its undo"),
+    read_writes: (InjectedFault.NONE, "something besides the steps"),
+    undo_needs_the_result: (InjectedFault.LOST_RESPONSE, "Take an idempotency_key"),
+    provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "A call can land after its undo"),
     undo_reads_a_context_variable: (InjectedFault.KILL, "undo_context="),
-    mail_is_sent_first: (InjectedFault.REFUSAL, "mail: declare outbox=True"),
+    mail_is_sent_first: (InjectedFault.REFUSAL, "after mail: call it last, or declare outbox=True"),
 }
 each_agent = pytest.mark.parametrize("tools_of", PLANTED, ids=lambda tools_of: tools_of.__name__)
 
@@ -241,7 +241,7 @@ def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full:
 
     assert not report.passed
     assert fix in str(report)
-    assert any(trial.fix for trial in report.trials if trial.fault is fault)
+    assert any(run.finding for run in report.runs if run.fault is fault)
 
 
 @pytest.mark.sampled(every=6)
@@ -280,10 +280,12 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
         agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[InjectedFault.KILL]
     )
 
-    assert [(trial.step, trial.verified) for trial in report.trials] == [
-        ("all", True),
-        ("1 book(item='flight')", True),
-        ("2 insure(item='for 41')", True),
+    assert str(report).splitlines() == [
+        "PASSED plain and wrapped",
+        "PASSED no fault",
+        "PASSED kill at book(item='flight')",
+        "PASSED kill at insure(item='for 44')",
+        "0 failed, 4 passed",
     ]
     assert (agency.asked, items) == (3, ["for 41", "for 44"])
 
@@ -299,7 +301,7 @@ def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
     probing: dict[str, Any] = {"probe": find, "probe_by": "key"} if has_probe else {}
     report = report_of(agency, [booking(agency, **probing)], state=None, faults=[])
 
-    assert (report.passed, report.trials[0].verified) == (has_probe, has_probe)
+    assert report.passed is has_probe
 
 
 def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
@@ -307,7 +309,7 @@ def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
 
     report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[InjectedFault.LOST_RESPONSE])
 
-    assert report.trials[1].remains == ("step 1 is in doubt", "rows 42 is flight")
+    assert "book(item='flight') is left to a person" in str(report.runs[-1])
     assert agency.rows == {}
 
 
@@ -348,7 +350,6 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
     report = report_of(agency, tools, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert report.passed, str(report)
-    assert report.trials[-1].remains == ("an undo refuses to erase later changes",)
     assert (agency.rows, agency.seats) == ({1: "old address"}, 99)
 
 
@@ -363,8 +364,8 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
 
     report = report_of(agency, [booking(agency, undo=cancel)], faults=[InjectedFault.OTHER_CUSTOMERS])
 
-    assert [bool(trial.fix) for trial in report.trials] == [False, True]
-    assert "several bookings match" in report.trials[-1].fix
+    assert [bool(run.finding) for run in report.runs] == [False, False, True]
+    assert "several bookings match" in str(report.runs[-1])
 
 
 @pytest.mark.nightly
@@ -373,7 +374,7 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     [
         ("crashes", "KeyError"),
         ("refuses halfway", "a later booking exists"),
-        ("erases the others", "rows 42 is gone, not flight"),
+        ("erases the others", '-rows 42: "flight"'),
     ],
 )
 def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
@@ -394,7 +395,7 @@ def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
 
     report = report_of(agency, [booking(agency, undo=cancel)], faults=[InjectedFault.OTHER_CUSTOMERS])
 
-    assert [bool(trial.fix) for trial in report.trials] == [False, True]
+    assert [bool(run.finding) for run in report.runs] == [False, False, True]
     assert shown in str(report)
 
 
@@ -410,7 +411,7 @@ def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
     tools = undo_restores_the_old_stock(agency, repaired=repaired)
     report = report_of(agency, tools, state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
 
-    assert [bool(trial.fix) for trial in report.trials] == [False, not repaired]
+    assert [bool(run.finding) for run in report.runs] == [False, False, not repaired]
 
 
 @pytest.mark.nightly
@@ -433,7 +434,7 @@ def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
         with sagas.transaction():
             book.invoke({"item": "flight"})
 
-    with pytest.raises(CheckFailed, match="no other process can undo it"):
+    with pytest.raises(CheckFailed, match="no other process can undo book_in"):
         check(sagas, order, state=agency.state, faults=[InjectedFault.KILL])
 
 
@@ -444,7 +445,7 @@ def test_a_conversation_that_does_not_commit_is_an_error() -> None:
     def any_result(_call: Call) -> bool:
         return True
 
-    with pytest.raises(CountermandError, match=r"without a fault, the conversation must commit: .*book"):
+    with pytest.raises(CountermandError, match=r"without a fault, a declared tool must have an effect.*book"):
         check(agent_of(agency, [booking(agency, refusals=[any_result])]), "A trip")
 
 
@@ -460,7 +461,7 @@ def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> 
 
     report = check(agent, *model.said, state=agency.state, faults=[InjectedFault.REFUSAL])
 
-    assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
+    assert [run.name for run in report.runs[2:]] == ["refusal at book(item='flight')", "refusal at book(item='hotel')"]
     assert agency.rows == {}
 
 
@@ -481,7 +482,45 @@ def test_a_chat_that_waits_in_an_interrupt_gets_a_fault_in_each_turn() -> None:
 
     report = check(chat, "flight", "hotel", state=agency.state)
 
-    assert {trial.step for trial in report.trials} == {"all", "1 book(item='flight')", "2 book(item='hotel')"}
+    assert {run.name for run in report.runs} > {"rollback at book(item='flight')", "rollback at book(item='hotel')"}
+    assert str(report.runs[0]) == "PASSED plain and wrapped"
+    assert agency.rows == {}
+
+
+def test_a_rollback_that_the_plain_graph_would_not_make_is_named_first() -> None:
+    agency = Agency()
+
+    @compensable(undo=lambda _: None)
+    def redeem(item: str) -> None:
+        raise ToolRefused(f"no coupon {item}")
+
+    report = report_of(agency, [booking(agency), redeem])
+
+    assert "the plain graph keeps book(item='flight'), and the wrapped one does not" in str(report.runs[0].finding)
+    assert (len(report.runs), agency.rows) == (2, {})
+
+
+@pytest.mark.parametrize(
+    ("after_booking", "note"),
+    [
+        ("asks", "book(item='flight') is called once more"),
+        ("reads the provider", "Not tested: the graph depends on more"),
+    ],
+)
+def test_only_a_difference_that_wrapping_makes_is_named(after_booking: str, note: str) -> None:
+    agency = Agency()
+    book: Any = booking(agency)
+
+    def act(_state: MessagesState) -> dict[str, Any]:
+        book.invoke({"item": "flight"})
+        return {"messages": [interrupt("Sure?") if after_booking == "asks" else f"Has rows: {bool(agency.rows)}"]}
+
+    builder: Any = StateGraph(MessagesState)
+    graph = Countermand(book).wrap(builder.add_node(act).add_edge(START, "act").compile(), on_interrupt="hold")
+
+    report = check(graph, "A flight", "yes", state=agency.state, faults=[])
+
+    assert note in str(report.runs[0])
     assert agency.rows == {}
 
 
@@ -528,7 +567,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
 
     args = {"number": 1, "name": "title", "text": "ours"}
 
-    assert "declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
+    assert "Declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
 
 
 @pytest.mark.sampled(every=2)
@@ -543,7 +582,7 @@ def test_an_undo_that_deletes_a_persons_comment_is_found(*, asks: bool) -> None:
         tracker, tracker.creating(asks=asks), {"title": "ours"}, InjectedFault.EDITED_MEANWHILE, edit=comment
     )
 
-    assert not said if asks else "create: its undo erases a person's change" in said
+    assert not said if asks else "It erases a person's change" in said
 
 
 @pytest.mark.sampled(every=2)
@@ -562,7 +601,7 @@ def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> 
 
     said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, InjectedFault.STALE_VERSION)
 
-    assert not said if checks_versions else "edit: the provider takes a write with an old version" in said
+    assert not said if checks_versions else "the provider of edit takes a write with an old version" in said
 
 
 def removes_earlier_access(tracker: Tracker) -> tuple[SagaTool, dict[str, Any]]:

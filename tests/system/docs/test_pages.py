@@ -109,7 +109,7 @@ async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path
     bundle = Path(__file__).with_name("smollm2.json")
     save_the_files(reader, page)
     reader.save("model.py", 'model = "openai:smollm2"')
-    reader.save("test_it.py", f"def test_it(replay): replay('app:agent', {str(bundle)!r})")
+    reader.save("test_it.py", f"def test_it(replay): replay('app:agent', {str(bundle)!r}, recorded=['*'])")
 
     await reader.type(Command("env -u OPENAI_API_KEY python -m pytest -q", shown="…1 passed in…"))
 

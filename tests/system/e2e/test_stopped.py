@@ -216,7 +216,7 @@ async def test_sigterm_stops_a_command_that_runs_forever(commands: Commands, run
 
 
 async def test_sigterm_stops_a_replay_with_its_servers(commands: Commands) -> None:
-    process = await commands.start("replay", "run", str(BUNDLE))
+    process = await commands.start("replay", "run", str(BUNDLE), "--recorded", "*")
     await until(lambda: _runs_temporal(process.pid))
 
     process.send_signal(signal.SIGTERM)

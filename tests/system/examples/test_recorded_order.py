@@ -16,18 +16,20 @@ def commands(tmp_path: Path) -> Commands:
 
 
 async def test_the_order_is_the_same_as_recorded(commands: Commands) -> None:
-    ran = await commands.run("replay", "run", str(BUNDLE))
+    ran = await commands.run("replay", "run", str(BUNDLE), "--recorded", "*")
 
     assert ran.code == 0, ran
     assert "The saga ends as committed." in ran.out
-    assert ran.out.endswith("The run is the same as recorded.\n")
+    assert "PASSED no fault" in ran.out
 
 
 async def test_a_refused_route_undoes_all_earlier_effects(commands: Commands) -> None:
-    ran = await commands.run("replay", "run", str(BUNDLE), "--fault", "register_domain_route", "--json")
+    ran = await commands.run(
+        "replay", "run", str(BUNDLE), "--recorded", "*", "--fault", "register_domain_route", "--json"
+    )
 
-    assert ran.code == 3, ran
-    *earlier, last = json.loads(ran.out)["steps"]
+    assert ran.code == 0, ran
+    *earlier, last = json.loads(ran.out)["sagas"][0]["steps"]
     assert (last["tool"], last["outcome"]) == ("register_domain_route", "refused")
     assert [(step["tool"], step["outcome"], step["undo"]) for step in earlier] == [
         ("quote_order", "done", "none"),
@@ -41,10 +43,10 @@ async def test_a_refused_route_undoes_all_earlier_effects(commands: Commands) ->
 
 async def test_the_model_that_was_recorded_need_not_be_installed(commands: Commands, tmp_path: Path) -> None:
     bundle = json.loads(BUNDLE.read_text("utf-8"))
-    bundle["runs"]["inputs"][0]["context"]["model"] = "cohere:command-a"
+    bundle["messages"][0]["context"]["model"] = "cohere:command-a"
     file = tmp_path / "order.json"
     file.write_text(json.dumps(bundle))
 
-    ran = await commands.run("replay", "run", str(file))
+    ran = await commands.run("replay", "run", str(file), "--recorded", "*")
 
     assert ran.code == 0, ran

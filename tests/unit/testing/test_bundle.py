@@ -2,18 +2,17 @@
 
 from pathlib import Path
 
-from countermand.agents.langgraph.transaction.run_recorder import RecordedRunInput, RecordedRuns, RecordedToolCall
+from countermand.agents.langgraph.transaction.run_recorder import RecordedToolCall
 from countermand.saga.model.masking import SECRET
-from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serialization import EXACT_VALUE
-from countermand.testing.replay.bundle import ReplayBundle, load_bundle
+from countermand.testing.replay.bundle import BundledMessage, ReplayBundle, load_bundle
 
 
 def test_a_key_is_masked_and_its_encoded_copy_is_dropped(tmp_path: Path) -> None:
     key = f"SG.{'a' * 22}.{'b' * 43}"
     call = RecordedToolCall(tool="connect", args={}, result={"result": key, EXACT_VALUE: ["msgpack", "encoded"]})
-    runs = RecordedRuns(inputs=[RecordedRunInput(state={})], tool_calls=[call])
+    message = BundledMessage(input={}, tool_calls=(call,))
 
-    ReplayBundle(saga="run-1", state=SagaState.COMMITTED, steps=(), runs=runs).save(tmp_path / "bundle.json")
+    ReplayBundle(format=2, messages=(message,)).save(tmp_path / "bundle.json")
 
-    assert load_bundle(tmp_path / "bundle.json").runs.tool_calls[0].result == {"result": SECRET}
+    assert load_bundle(tmp_path / "bundle.json").messages[0].tool_calls[0].result == {"result": SECRET}

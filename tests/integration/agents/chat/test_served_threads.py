@@ -39,7 +39,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
-from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer
 from countermand.runtime.databases import open_checkpoints, salts_location
@@ -121,9 +121,9 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
                         closing(SaltStore(salts_location(settings))) as salts,
                         closing(open_checkpoints(settings)) as store,
                     ):
-                        assert read_runs(store, turns[-1]).model_calls
+                        assert read_conversation(store, turns[-1])
                         await forget(await worker.client(), redis, salts, store, user=session)
-                        assert not read_runs(store, turns[-1]).model_calls
+                        assert not read_conversation(store, turns[-1])
                         assert (await redis.redis.keys(f"*{session}*"), [*store.list(_thread(session))]) == ([], [])
 
 

@@ -11,27 +11,26 @@ from countermand import (
     Countermand,
     SagaRolledBack,
 )
-from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.runtime.databases import open_checkpoints
-from countermand.testing.replay.bundle import make_bundle
+from countermand.testing.replay.bundling import make_bundle
 from countermand.testing.replay.generated_test import source_of_test
 
+ALL = ("*",)
 THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
 
 
-async def saved(sagas: Countermand, saga_id: str) -> Path:
+async def saved(sagas: Countermand, name: str) -> Path:
     with closing(open_checkpoints(sagas.settings)) as store:
-        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id), "app:agent")
+        bundle = await make_bundle(await sagas.client(), read_conversation(store, name), "app:agent")
     bundle.save(path := sagas.settings.state_folder / "test_it.json")
-    path.with_suffix(".py").write_text(source_of_test(bundle, path))
+    path.with_suffix(".py").write_text(source_of_test(bundle))
     return path
 
 
 async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
-    """The bundle of the last input's saga."""
+    """The bundle of a conversation."""
     for given in inputs:
         with suppress(SagaRolledBack, KeyError):
             await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
-    report = await sagas.areport(graph, THREAD)
-    assert report is not None
-    return await saved(sagas, report.id)
+    return await saved(sagas, "1")

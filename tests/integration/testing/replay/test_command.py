@@ -14,18 +14,19 @@ from countermand.cli import main
 from tests.integration.testing.replay.agency import Agency, two_agents
 from tests.integration.testing.replay.recording import recorded
 
-RUNS: dict[str, Any] = {"inputs": [{"state": {"messages": ["A trip"]}}]}
 PRICE: dict[str, object] = {"tool": "book", "kind": "price", "args": {}}
 STEP = {"tool": "book", "args": {"item": "flight"}, "outcome": "done", "undo": "none"}
 MODEL_CALL: dict[str, Any] = {"node": "model", "after": []}
 
 
-def bundle_with(**fields: object) -> str:
-    return json.dumps({"saga": "trip", "state": "committed", "steps": [STEP], "runs": RUNS} | fields)
+def bundle_with(steps: object = (STEP,), lookups: object = (), graph: str = "", **fields: object) -> str:
+    saga = {"state": "committed", "steps": steps, "lookups": lookups}
+    message = {"input": {"messages": ["A trip"]}, "sagas": [saga], **fields}
+    return json.dumps({"format": 2, "graph": graph, "messages": [message]})
 
 
 def answering(answer: object) -> str:
-    return bundle_with(runs=RUNS | {"model_calls": [MODEL_CALL | {"answer": answer}]})
+    return bundle_with(model_calls=[MODEL_CALL | {"answer": answer}])
 
 
 MALFORMED = {
@@ -35,20 +36,21 @@ MALFORMED = {
     "too deep": ("[" * 100_000, "Invalid JSON"),
     "a list": ("[]", "the file: Input should be an object"),
     "wrong shape": (bundle_with(steps=7), "steps: Input should be"),
-    "no inputs": (bundle_with(runs={}), "first input is missing"),
+    "no inputs": (bundle_with(input=None), "neither an input nor an answer"),
+    "of 0.5": ('{"saga": "trip", "state": "committed"}', "must be recorded again"),
     "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
     "huge price": (bundle_with(lookups=[PRICE | {"price": {"amount": 10**30, "currency": "eur"}}]), "lookups.0.price"),
     "no price": (bundle_with(lookups=[PRICE]), "lookups.0: neither a price"),
     "huge usage": (
         answering({"usage_metadata": {"input_tokens": 10**30, "output_tokens": 1, "total_tokens": 1}}),
-        "runs.model_calls.0",
+        "messages.0.model_calls.0",
     ),
-    "no answer": (answering(None), "runs.model_calls.0"),
-    "call without arguments": (answering({"tool_calls": [{"name": "book"}]}), "runs.model_calls.0"),
+    "no answer": (answering(None), "messages.0.model_calls.0"),
+    "call without arguments": (answering({"tool_calls": [{"name": "book"}]}), "messages.0.model_calls.0"),
     "message without content": (
-        bundle_with(runs=RUNS | {"tool_calls": [{"tool": "a", "args": {}, "message": {"status": 7}}]}),
-        "runs.tool_calls.0",
+        bundle_with(tool_calls=[{"tool": "a", "args": {}, "message": {"status": 7}}]),
+        "messages.0.tool_calls.0",
     ),
 }
 
@@ -74,10 +76,9 @@ def test_the_graph_that_a_bundle_names_is_not_imported(
     monkeypatch.syspath_prepend(tmp_path)
     (path := tmp_path / "bundle.json").write_text(bundle_with(graph="canary:agent"))
 
-    code = main.run(["replay", "run", str(path)])
+    code = main.run(["replay", "run", str(path), "--recorded", "*"])
 
-    assert code in {1, 2}
-    assert capsys.readouterr().err.count("\n") == 1
+    assert code in {1, 2}, capsys.readouterr()
     assert "canary" not in sys.modules
 
 
@@ -101,29 +102,30 @@ async def test_the_command_shows_the_steps_and_what_is_not_tested(
 ) -> None:
     path = await recorded(sagas, sys.modules["travel"].agent, "A trip")
 
-    assert await run(path) == 0
+    assert await run(path, "--recorded", "*") == 0
     text = capsys.readouterr().out
     assert text.startswith("1 book(item='flight', ")
-    assert "The saga ends as committed.\nNot tested: the code and the undos of book" in text
+    assert "The saga ends as committed.\nPASSED no fault\n    Not tested: the code and the undos of book" in text
 
-    assert await run(path, "--fault", "2", "--json") == 3
-    steps = json.loads(capsys.readouterr().out)["steps"]
+    assert await run(path, "--recorded", "*", "--fault", "2", "--json") == 0
+    steps = json.loads(capsys.readouterr().out)["sagas"][0]["steps"]
     assert [(step["outcome"], step["undo"]) for step in steps] == [("done", "done"), ("refused", "none")]
     assert agency.requests == 2
 
     agency.bug = "empty"
-    assert await run(path, "--real", "book", "--state", "travel:state") == 1
-    assert "Failed: the undo of book has not restored the state" in capsys.readouterr().out
+    assert await run(path, "--state", "travel:state") == 1
+    assert "has not restored the providers' state" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("agency")
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        (("--fault", "bok"), "they are 1 book"),
-        (("--fault", "book:fire"), "use one of refusal, lost-response"),
-        (("--fault", "book:late-request"), "let book run with real= or --real"),
-        (("--state", "travel:state"), "name them with real= or --real"),
+        (("--recorded", "*", "--fault", "bok"), "they are 1-book"),
+        (("--recorded", "*", "--fault", "book:fire"), "use one of rollback, refusal"),
+        (("--recorded", "*", "--fault", "book:late-request"), "book can't be recorded"),
+        ((), "no tool has run"),
+        (("--recorded", "book"), "no tool has run"),
         (("--volatile", "("), "no regular expression"),
     ],
 )
@@ -137,11 +139,8 @@ async def test_an_option_that_does_not_fit_is_a_usage_error(
 
 
 @pytest.mark.usefixtures("agency")
-async def test_an_input_that_the_graph_rejects_is_an_error_of_one_line(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (path := tmp_path / "bundle.json").write_text(bundle_with(runs={"inputs": [{"state": {"messages": [7]}}]}))
+async def test_an_input_that_the_graph_rejects_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (path := tmp_path / "bundle.json").write_text(bundle_with(input={"messages": [7]}))
 
-    assert await run(path) == 1
-    (line,) = capsys.readouterr().err.splitlines()
-    assert "the run has made no step, and has raised" in line
+    assert await run(path, "--recorded", "*") == 1
+    assert "message 1: 7, which raises" in capsys.readouterr().out

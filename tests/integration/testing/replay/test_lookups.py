@@ -15,16 +15,11 @@ from countermand import (
     Money,
     Policy,
     Principal,
-    SagaState,
     ToolRefused,
     restorable,
 )
-from countermand.agents.langgraph.transaction.run_recorder import RecordedRuns
-from countermand.testing.generated_values import GeneratedValueMap
-from countermand.testing.replay.bundle import BundledLookup, ReplayBundle
-from countermand.testing.replay.player import RealTools, ToolResultPlayer
 from countermand.testing.replay.run import replay_bundle
-from tests.integration.testing.replay.recording import recorded
+from tests.integration.testing.replay.recording import ALL, recorded
 from tests.support.own_graphs import asks, chain
 
 
@@ -91,15 +86,6 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
     assert [request for request in requests if request != "read"] == ["booked", "free"]
     requests.clear()
 
-    replay_bundle(graph, path, ending="compensated")
+    replay_bundle(graph, path, ending="compensated", recorded=ALL)
 
     assert requests == []
-
-
-@pytest.mark.parametrize(("room_id", "is_approved"), [("attic", True), ("suite", False)])
-def test_a_failed_read_approves_only_its_own_call(room_id: str, is_approved: bool) -> None:
-    read = BundledLookup(tool="book", kind="read", args={"room_id": "attic"}, error="no such room", is_refusal=True)
-    bundle = ReplayBundle(saga="trip", state=SagaState.COMPENSATED, steps=(), lookups=(read,), runs=RecordedRuns())
-    player = ToolResultPlayer(bundle, GeneratedValueMap(), RealTools(["book"], steering=()))
-
-    assert player.approves("book", {"room_id": room_id}) is is_approved

@@ -36,7 +36,7 @@ from countermand import (
 )
 from countermand.testing import OfflineModel
 from countermand.testing.replay.run import replay_bundle
-from tests.integration.testing.replay.recording import recorded, saved
+from tests.integration.testing.replay.recording import ALL, recorded, saved
 from tests.support.own_graphs import settings_for
 
 KEY = "sk-live_abcdefghijklmnop1234"
@@ -136,7 +136,7 @@ async def test_a_replay_calls_no_model_no_tool_and_no_undo(sagas: Countermand, s
     assert {"search", "quote", "price", "undo 41", "undo 42"} <= {*shop.log}
     shop.log.clear()
 
-    replay_bundle(agent, path)
+    replay_bundle(agent, path, recorded=ALL)
 
     assert shop.log == []
     assert "hello:there" in path.read_text()
@@ -154,7 +154,7 @@ async def test_a_replay_supplies_a_store_as_langgraphs_server_does(sagas: Counte
     path = await recorded(sagas, graph.copy({"store": InMemoryStore()}), "go")
     shop.log.clear()
 
-    replay_bundle(graph, path)
+    replay_bundle(graph, path, recorded=ALL)
 
     assert shop.log == []
 
@@ -165,10 +165,10 @@ async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand
     path = await recorded(sagas, agent, "book:flight mail:last", approve)
     shop.log.clear()
 
-    replay_bundle(agent, path)
-    replay_bundle(agent, path, real=["*"])
+    replay_bundle(agent, path, recorded=ALL)
+    replay_bundle(agent, path, recorded=["*", "!*"])
 
-    assert [line for line in shop.log if line != "price"] == ["book flight", 'mail {"id": 42}']
+    assert [line for line in shop.log if line != "price"] == ["book flight", 'mail {"id": 42}', "undo 42"]
 
 
 @pytest.mark.nightly
@@ -178,7 +178,7 @@ async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, 
     path = await saved(sagas, turn.saga.id)
     shop.log.clear()
 
-    replay_bundle(agent, path)
+    replay_bundle(agent, path, recorded=ALL)
 
     assert (turn.saga.state, shop.log) == ("compensated", [])
 
@@ -201,7 +201,7 @@ async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, 
     graph = graph_of(sagas, work)
     path = await recorded(sagas, graph, "go")
 
-    replay_bundle(graph, path, ending=ending)
+    replay_bundle(graph, path, ending=ending, recorded=ALL)
 
     assert "hidden-by-the-wrapper" not in path.read_text()
 
@@ -212,28 +212,28 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
     path = await recorded(sagas, broken, "book:flight book:car")
     assert 'ending="compensated"' in path.with_suffix(".py").read_text()
 
-    with pytest.raises(AssertionError, match="should end as compensated, but the saga ends as needs_attention"):
-        replay_bundle(broken, path, ending="compensated")
-    with pytest.raises(AssertionError, match=r"model call 3 is not recorded(?s:.*)--record-again"):
-        replay_bundle(repaired, path, ending="compensated")
-    replay_bundle(repaired, path, ending="compensated", record=True)
+    with pytest.raises(AssertionError, match=r"-compensated\n *\+needs_attention"):
+        replay_bundle(broken, path, ending="compensated", recorded=ALL)
+    with pytest.raises(AssertionError, match=r"no further response(?s:.*)--record-again"):
+        replay_bundle(repaired, path, ending="compensated", recorded=ALL)
+    replay_bundle(repaired, path, ending="compensated", record=True, recorded=ALL)
     shop.log.clear()
-    replay_bundle(repaired, path, ending="compensated")
+    replay_bundle(repaired, path, ending="compensated", recorded=ALL)
 
     assert shop.log == []
-    with pytest.raises(AssertionError, match="ends as needs_attention"):
-        replay_bundle(broken, path, ending="compensated")
+    with pytest.raises(AssertionError, match=r"\+needs_attention"):
+        replay_bundle(broken, path, ending="compensated", recorded=ALL)
 
 
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("items", "difference"),
     [
-        (["flight", "hostel"], r'a call of book is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
-        (["hotel", "flight"], r'step 1 differs:(?s:.*)-    "item": "flight"\n\+    "item": "hotel"'),
-        (["flight"], r'step 2 differs:(?s:.*)-    "item": "hotel"'),
-        (["flight", "hotel", "hotel"], r'step 3 differs:(?s:.*)\+    "item": "hotel"'),
-        (["flight", "hotel", "raise"], r'step 1 differs:(?s:.*)-  "undo": "none"\n\+  "undo": "done"'),
+        (["flight", "hostel"], r'is not called(?s:.*)-    "item": "hotel"\n  \+    "item": "hostel"'),
+        (["hotel", "flight"], r"the steps differ(?s:.*)\+book\(item='hotel'\): done\n   book\(item='flight'"),
+        (["flight"], r"message 2: 'yes'\nbook\(item='hotel'\) is not called"),
+        (["flight", "hotel", "hotel"], r"the steps differ(?s:.*)\+book\(item='hotel'\): done"),
+        (["flight", "hotel", "raise"], r"raises KeyError(?s:.*)\+book\(item='flight'\): done; undo: done"),
     ],
 )
 async def test_a_difference_is_shown_at_its_step(
@@ -251,7 +251,7 @@ async def test_a_difference_is_shown_at_its_step(
     booked[:] = items
 
     with pytest.raises(AssertionError, match=difference):
-        replay_bundle(graph, path)
+        replay_bundle(graph, path, recorded=ALL)
 
 
 @pytest.mark.nightly
@@ -266,17 +266,17 @@ async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Cou
     path = await recorded(sagas, graph, "book:flight")
     shop.log.clear()
 
-    replay_bundle(graph, path, tools=[search])
+    replay_bundle(graph, path, tools=[search], recorded=ALL)
     assert shop.log == []
-    replay_bundle(graph, path, real=["search"])
+    replay_bundle(graph, path, recorded=["*", "!search"])
     assert shop.log == ["search", "search"]
     searches.pop()
-    with pytest.raises(AssertionError, match=r'no longer made:(?s:.*)"hotel"'):
-        replay_bundle(graph, path, tools=[search])
-    with pytest.raises(CountermandError, match="real has 'bok'"):
-        replay_bundle(graph, path, real=["bok"])
+    with pytest.raises(AssertionError, match=r"search\(item='hotel'\) is not called"):
+        replay_bundle(graph, path, tools=[search], recorded=ALL)
+    with pytest.raises(CountermandError, match="recorded has '!bok'"):
+        replay_bundle(graph, path, recorded=["*", "!bok"])
     with pytest.raises(CountermandError, match="not wrapped"):
-        replay_bundle(create_agent(model, [book]), path)
+        replay_bundle(create_agent(model, [book]), path, recorded=ALL)
 
 
 async def test_an_undeclared_tool_that_a_replay_cannot_find_does_not_run(sagas: Countermand, shop: Shop) -> None:
@@ -292,9 +292,9 @@ async def test_an_undeclared_tool_that_a_replay_cannot_find_does_not_run(sagas: 
     shop.log.clear()
     LOOKED_UP.clear()
 
-    with pytest.raises(AssertionError, match=r"^test_it.json: search was not called: .* tools=\[...\].*--real$"):
-        replay_bundle(graph, path, tools=[namesake])
-    replay_bundle(graph, path, tools=[search])
+    with pytest.raises(AssertionError, match=r"^test_it.json: search was not called: (?s:.*) tools=\[...\]"):
+        replay_bundle(graph, path, tools=[look_up, namesake], recorded=ALL)
+    replay_bundle(graph, path, tools=[look_up, search], recorded=ALL)
 
     assert (shop.log, LOOKED_UP) == ([], [])
     assert (search.metadata, look_up.invoke({"item": "car"}), LOOKED_UP) == (None, "car", ["car"])
@@ -302,6 +302,5 @@ async def test_an_undeclared_tool_that_a_replay_cannot_find_does_not_run(sagas: 
 
 async def test_nothing_is_recorded_without_the_setting(temporal_local: Client, tmp_path: Path, shop: Shop) -> None:
     async with Countermand(name="unrecorded", settings=settings_for(temporal_local, tmp_path)) as sagas:
-        path = await recorded(sagas, agent_of(sagas, shop), "book:flight")
-
-    assert "model_calls" not in path.read_text()
+        with pytest.raises(CountermandError, match="set COUNTERMAND_RECORD_RUNS=1"):
+            await recorded(sagas, agent_of(sagas, shop), "book:flight")

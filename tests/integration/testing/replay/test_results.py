@@ -14,7 +14,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from countermand import Countermand, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 from countermand.testing.replay.run import replay_bundle
-from tests.integration.testing.replay.recording import recorded
+from tests.integration.testing.replay.recording import ALL, recorded
 
 STEPS = (
     ScriptStep(calls=(ScriptCall(tool="quote"),)),
@@ -42,18 +42,20 @@ async def test_a_real_result_may_differ_only_in_ids_and_times(sagas: Countermand
     bugs: dict[str, object] = {}
     graph = diner(sagas, bugs)
     path = await recorded(sagas, graph, "A table")
-    replay_bundle(graph, path, real=["*"])
+    replay_bundle(graph, path, recorded=["*", "!*"])
 
     for tool, field, value in [("book", "covers", 3), ("book", "day", "2027-01-06"), ("quote", "price", 30)]:
         bugs.clear()
         bugs[field] = value
-        with pytest.raises(AssertionError, match=f"the result of {tool} differs"):
-            replay_bundle(graph, path, real=["*"])
+        with pytest.raises(AssertionError, match=rf"{tool}\(.*\) has another result"):
+            replay_bundle(graph, path, recorded=["*", "!*"])
 
 
-async def test_a_changed_prompt_gives_a_warning_and_another_date_does_not(sagas: Countermand) -> None:
+async def test_a_changed_prompt_gives_a_note_and_another_date_does_not(sagas: Countermand) -> None:
     path = await recorded(sagas, diner(sagas, {}, "Book tables. It is 2027-01-01 09:30."), "A table")
 
-    replay_bundle(diner(sagas, {}, "Book tables. It is 2027-02-03 17:45."), path)
-    with pytest.warns(UserWarning, match="The system prompt of the node 'model' has changed"):
-        replay_bundle(diner(sagas, {}, "Never book tables. It is 2027-01-01 09:30."), path)
+    later = replay_bundle(diner(sagas, {}, "Book tables. It is 2027-02-03 17:45."), path, recorded=ALL)
+    changed = replay_bundle(diner(sagas, {}, "Never book tables. It is 2027-01-01 09:30."), path, recorded=ALL)
+
+    assert "system prompt" not in str(later)
+    assert "the system prompt of the node 'model' has changed" in str(changed)

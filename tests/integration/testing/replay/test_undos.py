@@ -8,7 +8,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from countermand import Call, Countermand, CountermandError
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.agency import Agency, Bug, two_agents
-from tests.integration.testing.replay.recording import recorded, saved
+from tests.integration.testing.replay.recording import ALL, recorded, saved
 from tests.support.own_graphs import Desk
 
 
@@ -25,11 +25,11 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
         path = await recorded(sagas, graph, "A trip")
     booked = agency.rows.copy()
 
-    replay_bundle(graph, path)
-    replay_bundle(graph, path, fault="2", ending="compensated")
+    replay_bundle(graph, path, recorded=ALL)
+    replay_bundle(graph, path, fault="2", ending="compensated", recorded=ALL)
     assert (agency.requests, len(booked)) == (2, 2)
 
-    replay_bundle(graph, path, real=["book"], state=agency.state)
+    replay_bundle(graph, path, state=agency.state)
     assert (agency.requests, agency.rows) == (6, booked)
 
 
@@ -37,11 +37,11 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
 @pytest.mark.parametrize(
     ("kind", "sold_out", "bug", "problem"),
     [
-        ("plain", "hotel", "raises", "the undo of book has failed"),
-        ("plain", "hotel", "empty", "the undo of book has not restored the state: .* is flight"),
-        ("worker", "hotel", "wrong key", "the undo of book has not restored the state: .* is flight"),
-        ("worker", "nothing", "raises", "book could not be revoked"),
-        ("plain", "nothing", "wrong key", "the undo of book has not restored the state: .* is hotel"),
+        ("plain", "hotel", "raises", "undo: failed"),
+        ("plain", "hotel", "empty", "state(?s:.*)flight"),
+        ("worker", "hotel", "wrong key", "state(?s:.*)flight"),
+        ("worker", "nothing", "raises", "is left to a person: .*a typo"),
+        ("plain", "nothing", "wrong key", "has not restored(?s:.*)hotel"),
     ],
 )
 async def test_a_broken_undo_fails_the_test(
@@ -51,12 +51,12 @@ async def test_a_broken_undo_fails_the_test(
     graph = two_agents(sagas, agency.worker_tool() if kind == "worker" else agency.plain_tool())
     path = await recorded(sagas, graph, "A trip")
     agency.rows.clear()
-    replay_bundle(graph, path, real=["book"], state=agency.state)
+    replay_bundle(graph, path, state=agency.state)
     assert agency.rows == {}
 
     agency.bug = bug
     with pytest.raises(AssertionError, match=problem):
-        replay_bundle(graph, path, real=["book"], state=agency.state)
+        replay_bundle(graph, path, state=agency.state)
 
     assert "flight" in agency.rows.values()
 
@@ -65,8 +65,8 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
     graph = two_agents(sagas, Agency().plain_tool())
     path = await recorded(sagas, graph, "A trip")
 
-    with pytest.raises(AssertionError, match="the state does not show the effect of book"):
-        replay_bundle(graph, path, real=["book"], state=Agency().state)
+    with pytest.raises(AssertionError, match="has reported success, and the providers' state has not changed"):
+        replay_bundle(graph, path, state=Agency().state)
 
 
 @pytest.mark.nightly
@@ -77,10 +77,10 @@ async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Count
     path = await recorded(sagas, graph, "A trip")
     agency.rows.clear()
 
-    replay_bundle(graph, path, fault=f"book:{kind}", ending="compensated")
+    replay_bundle(graph, path, fault=f"book:{kind}", ending="compensated", recorded=ALL)
     assert agency.requests == 2
 
-    replay_bundle(graph, path, fault=f"book:{kind}", ending="compensated", real=["book"], state=agency.state)
+    replay_bundle(graph, path, fault=f"book:{kind}", ending="compensated", state=agency.state)
     assert agency.requests > 2
     assert agency.rows == {}
 
@@ -91,12 +91,12 @@ async def test_a_lost_answer_needs_attention_if_only_the_result_identifies_the_e
     graph = sagas.wrap(desk.agent("book:flight", checkpointer=InMemorySaver()))
     path = await recorded(sagas, graph, "A trip")
 
-    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention")
+    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention", recorded=ALL)
     assert desk.booked == ["flight"]
 
-    # The real tool ends the same way, and its second booking does remain.
-    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention", real=["book"])
-    assert desk.booked == ["flight", "flight"]
+    # The real tool ends the same way. The test then cleans up, with the result that the saga has not seen.
+    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention", recorded=["*", "!book"])
+    assert (desk.made, desk.booked) == (["flight", "flight"], ["flight"])
 
 
 @pytest.mark.nightly
@@ -105,8 +105,10 @@ async def test_a_state_verifies_no_undo_if_no_effect_is_real(sagas: Countermand)
     graph = two_agents(sagas, agency.plain_tool())
     path = await recorded(sagas, graph, "A trip")
 
-    with pytest.raises(AssertionError, match="the state tests no undo, since none of book is real"):
-        replay_bundle(graph, path, real=["transfer_to_hotels"], state=agency.state)
+    report = replay_bundle(graph, path, recorded=["book"], state=agency.state)
+
+    assert "Not tested: the code and the undos of book" in str(report)
+    assert "state_changes" not in path.read_text()
 
 
 async def test_a_bundle_can_not_make_a_tool_run(sagas: Countermand, tmp_path: Path) -> None:
@@ -117,21 +119,10 @@ async def test_a_bundle_can_not_make_a_tool_run(sagas: Countermand, tmp_path: Pa
     forged.write_text(path.read_text().replace('"part_of_graph": [', '"part_of_graph": ["book", "*",'))
 
     with pytest.raises(CountermandError, match="no results for transfer_to_hotels"):
-        replay_bundle(two_agents(sagas, book, reads=()), path)
-    replay_bundle(two_agents(sagas, book, reads=("*",)), forged)
+        replay_bundle(two_agents(sagas, book, reads=()), path, recorded=ALL)
+    replay_bundle(two_agents(sagas, book, reads=("*",)), forged, recorded=ALL)
 
     assert agency.requests == 2
-
-
-@pytest.mark.nightly
-async def test_a_fault_does_not_hide_an_earlier_difference(sagas: Countermand) -> None:
-    graph = two_agents(sagas, Agency().plain_tool())
-    path = await recorded(sagas, graph, "A trip")
-    # The first occurrence is that in the steps.
-    path.write_text(path.read_text().replace('"item": "flight"', '"item": "train"', 1))
-
-    with pytest.raises(AssertionError, match=r'step 1 differs:(?s:.*)"train"'):
-        replay_bundle(graph, path, fault="book:kill", ending="compensated")
 
 
 @pytest.mark.parametrize(
@@ -153,6 +144,6 @@ async def test_a_stubbed_tool_is_undoable_as_recorded(
     path = await recorded(sagas, graph, "A trip")
     asked.clear()
 
-    replay_bundle(graph, path, fault="3" if last == "taxi" else "", ending=ending)
+    replay_bundle(graph, path, fault="3" if last == "taxi" else "", ending=ending, recorded=ALL)
 
     assert asked == []

@@ -1,7 +1,7 @@
-# ruff: noqa: ANN401, S307 - options are passed on as they are, and the lines that check prints are run
+# ruff: noqa: ANN401 - options are passed on as they are
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
-"""``check`` prints the lines that a first declaration lacks, and those lines repair it."""
+"""``check`` says what a first declaration lacks, and passes once that is declared."""
 
 from collections.abc import Callable
 from datetime import time
@@ -12,7 +12,7 @@ from langchain.agents import create_agent
 
 from countermand import Call, Countermand, compensable
 from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
-from countermand.testing.fault_check import CheckReport
+from countermand.testing.replay.report import CheckReport
 
 Answers = tuple[Callable[[str], object], Callable[[ValueError], object]]
 """How a tool reports a booking, and how an invalid time."""
@@ -53,36 +53,27 @@ def report_of(style: str, faults: list[InjectedFault], tables: list[str] | None 
         return failed.report
 
 
-def options_in(report: CheckReport) -> dict[str, Any]:
-    """The lines for ``success`` and ``refusals``, as a user would paste them."""
-    lines = [line for line in report.tools[0].additions if line.startswith(("success=", "refusals="))]
-    return eval(f"dict({''.join(lines)})")
+REFUSALS: dict[str, object] = {
+    "text": lambda call: "no good" in call.result,
+    "catch-all": lambda call: "Invalid isoformat" in call.result,
+    "dict": lambda call: call.result.get("message") == "Use HH:MM.",
+    "exception": ValueError,
+}
 
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("style", STYLES)
-def test_the_printed_lines_close_the_gap_and_match_no_other_error(style: str) -> None:
+def test_a_finding_names_the_declaration_that_repairs_it(style: str) -> None:
     first = report_of(style, [InjectedFault.INVALID_ARGUMENT])
-    options = options_in(first)
-    second = report_of(style, [InjectedFault.INVALID_ARGUMENT], **options)
+    second = report_of(style, [InjectedFault.INVALID_ARGUMENT], refusals=[REFUSALS[style]])
 
-    assert not first.passed
+    assert "refusals=" in str(first.runs[-1].finding)
     assert second.passed, str(second)
-    assert options_in(second) == {}
-    functions = [options.get("success"), *(each for each in options["refusals"] if not isinstance(each, type))]
-    other_error = {"success": False, "message": "disk full"} if style == "dict" else "❌ Error booking: disk full"
-    assert not any(function(Call({}).with_result(other_error)) for function in functions if function)
-
-
-def test_refusals_that_match_any_error_are_pointed_out() -> None:
-    report = report_of("catch-all", [InjectedFault.INVALID_ARGUMENT], refusals=[lambda call: "❌" in call.result])
-
-    assert "Its refusals match any error" in str(report)
 
 
 def test_a_probe_that_misses_its_effect_is_a_gap() -> None:
-    assert "its probe misses the call's effect" in str(report_of("exception", [], probe=lambda _: None))
+    assert "misses its effect" in str(report_of("exception", [], probe=lambda _: None))
 
 
 def test_an_approval_without_a_checkpointer_is_pointed_out() -> None:
-    assert 'approval="never",' in report_of("exception", [], approval="always").tools[0].additions
+    assert "an approval needs a checkpointer" in str(report_of("exception", [], approval="always"))

@@ -1,0 +1,364 @@
+"""``ReplayDriver``: runs a conversation with a stub model, real or recorded tools, and at most one fault.
+
+A replay test is one such run, and ``check`` is one for each fault. A run has three stages:
+
+1. It sends the messages, and stops after the one that gets the fault.
+2. Without a fault, it compares what has happened with the bundle.
+3. It revokes its last saga if that has committed, and judges the undos by the providers' state.
+
+Earlier sagas are revoked only to clean up, since a later message may have built on them. The fault ``rollback`` tests
+their undos at the time when they would be needed.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import cast
+
+from countermand.agents.langgraph.graph_tools import handoffs_in
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.transaction.run_recorder import RecordedModelCall, RecordedRun, for_recording
+from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
+from countermand.application.client import Countermand
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.masking import masked
+from countermand.saga.model.reports import LASTING, SagaState
+from countermand.testing.fault_injection import FaultInjector, FaultPoint, InjectedFault, ObservedWrite
+from countermand.testing.generated_values import GeneratedValueMap
+from countermand.testing.harness import application_of, isolated_client
+from countermand.testing.observed_run import ObservedRun
+from countermand.testing.provider_state import changes_between, result_of, state_reader
+from countermand.testing.recorded_responses import ArgumentOverride, RecordedResponseCache
+from countermand.testing.replay.bundle import BundledMessage, ReplayBundle
+from countermand.testing.replay.bundling import bundle_messages, parts_of_graph
+from countermand.testing.replay.comparison import MessageComparison, changed_prompts
+from countermand.testing.replay.conversation import PlainConversation, UnattendedConversation
+from countermand.testing.replay.findings import (
+    findings_of_calls,
+    findings_of_fault,
+    findings_of_residuals,
+    findings_of_state,
+)
+from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
+from countermand.testing.replay.player import RealTools, ToolResultPlayer, undeclared_tools_in
+from countermand.testing.replay.providers import RecordedProviders
+from countermand.testing.replay.report import Finding, RunReport, diff_of
+
+NO_FAULT = FaultPoint(InjectedFault.NONE)
+
+_RECORD_AGAIN = "If the change is intended, --record-again replaces the bundle, using the real model."
+
+
+@dataclass
+class SentMessage:
+    """What the driver has seen of a message, besides its runs.
+
+    Attributes:
+        error: What its last run has raised.
+        responses: The real model's responses, unmasked, if it was asked.
+        stubbed: How many responses were looked up in the bundle.
+        state_changes: As in ``BundledMessage``.
+    """
+
+    error: Exception | None
+    responses: Sequence[RecordedModelCall]
+    stubbed: int
+    state_changes: tuple[str, ...] | None
+
+
+@dataclass
+class ReplayRun:
+    """One run, and what its latest conversation has done.
+
+    Attributes:
+        messages: The conversation as a bundle would have it.
+        undeclared: The tools that have run outside the saga, and are not listed as reads.
+    """
+
+    observed: ObservedRun
+    player: ToolResultPlayer
+    is_plain: bool
+    sent: list[SentMessage] = field(default_factory=list[SentMessage])
+    messages: list[BundledMessage] = field(default_factory=list[BundledMessage])
+    undeclared: set[str] = field(default_factory=set[str])
+
+    @property
+    def injector(self) -> FaultInjector:
+        """Has the run's fault and its writes."""
+        return self.observed.injector
+
+    @property
+    def real_writes(self) -> list[ObservedWrite]:
+        """The calls with an effect that have really run, and succeeded."""
+        made = [write for write in self.injector.writes if write.result is not None]
+        return [write for write in made if self.player.real.includes(write.tool.name)]
+
+
+@dataclass
+class ReplayDriver:
+    """Runs the conversation of a bundle, each time on an empty namespace.
+
+    Attributes:
+        graph: The wrapped graph; None if the inputs of the bundle are functions that use ``sagas``.
+        is_scripted: Whether the bundle was made of a user's messages in this process, and not read from a file.
+    """
+
+    sagas: Countermand
+    graph: AnyGraph | None
+    bundle: ReplayBundle
+    options: ReplayOptions
+    responses: RecordedResponseCache
+    is_scripted: bool
+
+    @cached_property
+    def real_tools(self) -> RealTools:
+        """The tools whose code runs. Raises ``ReplayOptionInvalid``."""
+        if self.graph is None:
+            return RealTools()
+        reads = cast("WrapArguments", wrapping_of(self.graph)).options.reads
+        return self.options.real_tools(self.bundle, [*reads, *handoffs_in(self.graph)])
+
+    async def run(self, point: FaultPoint = NO_FAULT, *, asks_model: bool = False) -> tuple[RunReport, ReplayRun]:
+        """Run and judge the conversation. With ``asks_model``, the result replaces ``bundle``, and is not compared."""
+        async with self.running(point) as run:
+            await self.converse(run, asks_model=asks_model)
+            if asks_model:
+                self.bundle = self._bundle_of(run)
+            findings = [*self._unstubbed_calls(run, asks_model=asks_model), *self._wrong_ending(run)]
+            if run.injector.target is None and not asks_model:
+                findings += [_with_advice(finding, self._how_to_repeat) for finding in self.differences(run)]
+            findings += await self._judge_providers(run)
+
+        name = "no fault"
+        if point != NO_FAULT:
+            target = run.injector.target
+            if target is None and not findings:
+                raise ReplayOptionInvalid(
+                    f"the fault '{point.fault}' can't happen at {point.tool}: the run does not reach that call, or its "
+                    "declaration rules the fault out. Reset your providers before each run, or choose another fault"
+                )
+            name = f"{point.fault} at {target.description if target else point.tool}"
+        report = RunReport(
+            name=name,
+            fault=point.fault,
+            finding=next(iter(findings), None),
+            sagas=tuple(saga for message in run.messages for saga in message.sagas),
+            notes=tuple(self._untested(run)),
+        )
+        return report, run
+
+    @asynccontextmanager
+    async def running(
+        self, point: FaultPoint, real: RealTools | None = None, *, is_plain: bool = False
+    ) -> AsyncGenerator[ReplayRun]:
+        """Prepare the providers and a namespace for one run. Afterwards, undo the effects that the run has left."""
+        real = real or self.real_tools
+        # Without a function, the injector asks the tools' probes, which a recorded tool must not do.
+        state = self.options.state or (dict if real.recorded else None)
+        player = ToolResultPlayer(self.bundle, real, shortens_waits=state is not None)
+        injector = FaultInjector(
+            point, lambda: self.sagas.activities, state and state_reader(state), self.responses.clear
+        )
+        providers = RecordedProviders(player, self.sagas, is_plain=is_plain)
+        await result_of(self.options.stage)
+        with player.stubbing_tools([*self.options.tools, *undeclared_tools_in(self.graph)]):
+            async with isolated_client(self.sagas, injector, providers) as client:
+                run = ReplayRun(ObservedRun(client, injector, await injector.state()), player, is_plain)
+                await run.observed.require_steady_state()
+                # Not ``finally``: a test that is cancelled or interrupted makes no further calls.
+                try:
+                    yield run
+                except Exception:
+                    await injector.clean_up(run.real_writes)
+                    raise
+                await injector.clean_up(run.real_writes)
+
+    async def converse(
+        self, run: ReplayRun, override: ArgumentOverride | None = None, *, asks_model: bool = False
+    ) -> list[str]:
+        """Send the messages on a new thread, and roll back a saga that stays open. Returns the ids of the new sagas."""
+        player = run.player
+        observed = run.observed
+        earlier_sagas = len(observed.saga_ids)
+        player.restart(GeneratedValueMap(self.options.volatile))
+        self.responses.restart(player.replacements, override)
+        kind = PlainConversation if run.is_plain else UnattendedConversation
+        is_live = asks_model or self.is_scripted
+        conversation = self.graph and kind(self.graph, self.bundle, player, self.options.context, is_live=is_live)
+
+        run.sent.clear()
+        for message in self.bundle.messages:
+            player.begin_message(message)
+            self.responses.load(None if asks_model else message.model_calls)
+            error = await (conversation.send(message) if conversation else _call_function(message))
+            await observed.wait_for_sagas(cancel_open=run.injector.target is not None)
+            changes = await self._state_changes(run)
+            run.sent.append(SentMessage(error, self.responses.recorded, self.responses.lookup_count, changes))
+            if run.injector.target is not None:
+                break
+
+        messages = await bundle_messages(observed.client, [runs or [RecordedRun()] for runs in player.runs])
+        run.messages = [
+            message.model_copy(update={"state_changes": sent.state_changes})
+            for message, sent in zip(messages, run.sent, strict=True)
+        ]
+        for transaction in conversation.transactions if conversation else ():
+            run.undeclared.update(transaction.call_log.undeclared)
+        await observed.wait_for_sagas(cancel_open=True)
+        return observed.saga_ids[earlier_sagas:]
+
+    async def _state_changes(self, run: ReplayRun) -> tuple[str, ...] | None:
+        """What the conversation has changed so far; None unless the state has the effects of all its writes."""
+        are_real = all(run.player.real.includes(write.tool.name) for write in run.injector.writes)
+        if self.options.state is None or not are_real:
+            return None
+        now = await run.injector.state()
+        return tuple(changes_between(for_recording(run.observed.before.value), for_recording(now.value)))
+
+    def _bundle_of(self, run: ReplayRun) -> ReplayBundle:
+        """The bundle with what a run has done, and still with the user's part of each message."""
+        messages: list[BundledMessage] = []
+        for old, new, sent in zip(self.bundle.messages, run.messages, run.sent, strict=True):
+            kept: dict[str, object] = {"configurable": old.configurable, "context": old.context}
+            kept["input"] = run.player.replacements.apply(old.input)
+            kept["answers"] = new.answers or old.answers
+            if self.is_scripted:
+                # These never reach a file, and real tools may need the secrets in them.
+                kept |= {"answers": old.answers, "model_calls": tuple(sent.responses)}
+            messages.append(new.model_copy(update=kept))
+        part_of_graph = parts_of_graph([each for runs in run.player.runs for each in runs])
+        return self.bundle.model_copy(update={"messages": tuple(messages), "part_of_graph": part_of_graph})
+
+    def differences(self, run: ReplayRun) -> Iterator[Finding]:
+        """Yield the differences between a run's conversation and the bundle."""
+        for index, (then, now) in enumerate(zip(self.bundle.messages, run.messages, strict=True)):
+            comparison = MessageComparison(self.bundle, then, now, run.player)
+            has_last_saga = bool(then.sagas) and then.sagas[-1] is self.bundle.sagas[-1]
+            if has_last_saga and self.options.ending not in {None, then.sagas[-1].state}:
+                # What follows another ending is not comparable.
+                yield from (self._located(run, index, finding) for finding in comparison.differences_before_ending())
+                return
+            findings = comparison.differences_without_saga() if run.is_plain else comparison.all_differences()
+            yield from (self._located(run, index, finding) for finding in findings)
+
+    @property
+    def _how_to_repeat(self) -> str:
+        return "A run differs from the first: reset the providers with stage=." if self.is_scripted else _RECORD_AGAIN
+
+    def _located(self, run: ReplayRun, index: int, finding: Finding) -> Finding:
+        """Add the message to a finding, and what that message has raised."""
+        message = f"message {index + 1}: {self.bundle.messages[index].title}"
+        if (error := run.sent[index].error) and run.injector.target is None:
+            message += masked(f", which raises {type(error).__name__}: {as_one_line(error)}")
+        return finding.model_copy(update={"message": message})
+
+    def _unstubbed_calls(self, run: ReplayRun, *, asks_model: bool) -> Iterator[Finding]:
+        if run.player.unreachable:
+            yield Finding(
+                problem=f"{run.player.unreachable} was not called: it is undeclared, and not in a ToolNode",
+                advice="To stub it, pass it in tools=[...]. To let it run, add '!' and its name to recorded=.",
+            )
+        for message, sent in zip(run.messages, run.sent, strict=True):
+            if len(message.model_calls) > sent.stubbed and not asks_model:
+                yield Finding(
+                    problem="a model that a node creates has bypassed the bundle",
+                    advice="Call it with invoke(), and without cache=.",
+                )
+
+    def _wrong_ending(self, run: ReplayRun) -> Iterator[Finding]:
+        ending = [saga.state for message in run.messages for saga in message.sagas][-1:]
+        if self.options.ending and ending != [self.options.ending]:
+            finding = Finding(problem="the last saga has another ending", diff=diff_of([self.options.ending], ending))
+            yield self._located(run, len(run.sent) - 1, finding)
+
+    async def _judge_providers(self, run: ReplayRun) -> list[Finding]:
+        """Undo the conversation, and return what is wrong with the effects of its calls and of their undos."""
+        observed = run.observed
+        injector = run.injector
+        findings = [*findings_of_fault(injector)]
+        if self.options.ending is SagaState.NEEDS_ATTENTION:
+            return findings
+        if not self.options.observes_providers:
+            return [*findings, *findings_of_residuals(observed)]
+        if injector.point == NO_FAULT:
+            findings += await findings_of_calls(injector, run.real_writes)
+
+        for last in observed.saga_ids[-1:]:
+            has_pivot = any(write.is_pivot and write.call.saga_id == last for write in injector.writes)
+            if not (has_pivot and observed.reports[last].state in LASTING):
+                await observed.revoke([last])
+                findings += findings_of_residuals(observed)
+                findings += findings_of_state(observed, injector.state_before[last], await injector.state())
+        findings += findings_of_residuals(observed)
+        if injector.target is not None:
+            findings = [self._located(run, len(run.sent) - 1, finding) for finding in findings]
+
+        await observed.revoke(observed.saga_ids)
+        by_steps = {path for write in injector.writes for path in write.changed | write.undo_changed}
+        return [*findings, *findings_of_state(observed, observed.before, await injector.state(), by_steps)]
+
+    def _untested(self, run: ReplayRun) -> Iterator[str]:
+        """One sentence for each kind of code that the run has not tested."""
+        real = run.player.real
+        if recorded := sorted(tool for tool in self.bundle.tools if not real.includes_undeclared(tool)):
+            yield f"Not tested: the code and the undos of {', '.join(recorded)}, since the bundle answers for them."
+        if run.injector.point != NO_FAULT:
+            return
+        shown = {write.tool.name for write in run.real_writes if write.changed}
+        if unseen := sorted({write.tool.name for write in run.real_writes} - shown):
+            yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
+        yield from changed_prompts(self.bundle.messages, run.messages)
+
+
+@contextmanager
+def open_driver(
+    subject: AnyGraph | Countermand | str, bundle: ReplayBundle, options: ReplayOptions, *, is_scripted: bool = False
+) -> Generator[ReplayDriver]:
+    """Load a graph, also by its name, and stub the models of this process. Raises ``CountermandError``."""
+    with ExitStack() as stack:
+        if isinstance(subject, Countermand):
+            sagas, graph = subject, None
+        else:
+            sagas, graph = application_of(subject, stack, served=bundle.served)
+        responses = RecordedResponseCache(masks=not is_scripted)
+        stack.enter_context(responses.installed())
+        yield ReplayDriver(sagas, graph, bundle, options, responses, is_scripted)
+
+
+@contextmanager
+def placeholder_keys(bundle: ReplayBundle) -> Generator[None]:
+    """Set missing API key variables to a placeholder: a model's client needs a key, even if it sends no request."""
+    providers = {call.provider for message in bundle.messages for call in message.model_calls}
+    names: set[str] = set()
+    for provider in providers:
+        # The provider ``google_genai`` reads GOOGLE_API_KEY.
+        for prefix in (provider, provider.partition("_")[0]):
+            # The providers come from a file, and not every text can be the name of a variable.
+            if prefix.isidentifier():
+                names.add(f"{prefix.upper()}_API_KEY")
+
+    added = dict.fromkeys(names - os.environ.keys(), "not-needed")
+    os.environ.update(added)
+    try:
+        yield
+    finally:
+        for name in added:
+            os.environ.pop(name, None)
+
+
+async def _call_function(message: BundledMessage) -> Exception | None:
+    """Call the user's function that stands for a message, and return what it raises."""
+    function = cast("Callable[[], object]", cast("object", message.input))
+    try:
+        # In a thread, since a sync function would block this loop, on which the state is read.
+        await result_of(partial(asyncio.to_thread, function))
+    except Exception as error:  # noqa: BLE001 - most faults end in one
+        return error
+    return None
+
+
+def _with_advice(finding: Finding, advice: str) -> Finding:
+    return finding.model_copy(update={"advice": f"{finding.advice}\n{advice}".strip()})

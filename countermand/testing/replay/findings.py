@@ -1,0 +1,159 @@
+"""Judges a run by the providers' state, and says what to repair or to declare.
+
+A saga's report can't show that its undos work: an undo that does nothing also returns. So after a rollback, the state
+must be as it was before that saga's first write.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+
+from countermand.agents.langgraph.transaction.run_recorder import for_recording
+from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.reports import Residual, ResidualStatus
+from countermand.testing.fault_injection import FaultInjector, InjectedFault, ObservedWrite
+from countermand.testing.generated_values import GeneratedValueMap
+from countermand.testing.observed_run import ObservedRun
+from countermand.testing.provider_state import ProviderState
+from countermand.testing.recorded_responses import CallNotRecorded
+from countermand.testing.replay.player import ObservedAttempt
+from countermand.testing.replay.report import Finding, diff_of
+from countermand.tools.adapters.saga_tool import check_result
+
+_REPAIR_UNDO = "Repair its undo= or write=. An undo by key needs the call to send that key."
+
+_ADVICE_BY_FAULT = {
+    InjectedFault.LOST_RESPONSE: "Its undo or probe misses a call without a result: send the idempotency_key.",
+    InjectedFault.LATE_REQUEST: "A call can land after its undo: declare undo_by='key', to watch for it.",
+    InjectedFault.KILL: "Its undo needs what only the calling process has: return it, or list it in undo_context=.",
+    InjectedFault.FAILING_UNDO: "Its undo is not repeatable: make a second undo of the same call do nothing.",
+    InjectedFault.OTHER_CUSTOMERS: "Undo only the call's own effect, or raise ToolRefused on a conflict.",
+    InjectedFault.EDITED_MEANWHILE: "It erases a person's change: declare the tool restorable, or declare undoable=.",
+}
+"""What is wrong with an undo that works without this fault."""
+
+
+async def findings_of_calls(injector: FaultInjector, writes: Sequence[ObservedWrite]) -> list[Finding]:
+    """Check that the state, the reads and the probes show the effects of these successful writes."""
+    shown = {write.tool.name for write in writes if write.changed}
+    findings: list[Finding] = []
+    for write in writes:
+        if write.tool.name not in shown and not write.is_irreversible:
+            problem = f"{write.description} has reported success, and the providers' state has not changed"
+            advice = "Check that the tool saves its change. If it does, pass a state= that shows it."
+        elif write.has_lagging_read:
+            problem = f"the read= of {write.description} does not show the call's change"
+            advice = "Read without a cache or a replica, and return every field."
+        elif await injector.probe_misses(write):
+            problem = f"the probe of {write.description} misses its effect, so a lost response would double it"
+            advice = "Repair its probe=."
+        else:
+            continue
+        findings.append(Finding(problem=problem, advice=advice))
+    return findings
+
+
+def findings_of_fault(injector: FaultInjector) -> Iterator[Finding]:
+    """Yield what the injector has noticed itself."""
+    tool = injector.point.tool
+    if injector.doubled:
+        yield Finding(
+            problem=f"a repeated request of {tool} has its effect twice",
+            diff=diff_of([], injector.doubled),
+            advice="Send the idempotency_key to the provider, or declare idempotent=False.",
+        )
+    if injector.accepts_stale:
+        yield Finding(
+            problem=f"the provider of {tool} takes a write with an old version",
+            advice="Send the version, or remove version=.",
+        )
+    for unknown in injector.unknown_elsewhere:
+        yield Finding(problem=f"no other process can undo {unknown}", advice="Pass it to Countermand() or sagas.add().")
+
+
+def findings_of_residuals(run: ObservedRun) -> Iterator[Finding]:
+    """Yield a finding for each effect that a saga has left to a person, the newest first."""
+    for write, residual in run.needing_operator():
+        problem = f"{write.description} is left to a person: {residual.message}"
+        yield Finding(problem=problem, advice=_advice_for_residual(write, residual, run.injector))
+
+
+def _advice_for_residual(write: ObservedWrite, residual: Residual, injector: FaultInjector) -> str:
+    if residual.status is ResidualStatus.IN_EFFECT:
+        pivots = ", ".join(other.tool.name for other in injector.writes if other.is_irreversible)
+        return f"Nothing is rolled back after {pivots}: call it last, or declare outbox=True."
+    if residual.status is not ResidualStatus.IN_DOUBT:
+        return _advice_for_undo(write, injector)
+    if write is not injector.target:
+        return "If its error comes only before its write, list it in refusals=. Otherwise declare probe=."
+    if write.is_irreversible:
+        return "Declare probe=, so that a lost response needs no person."
+    if write.tool.is_restorable:
+        return "Declare sets=, so that the change of a call without a response is recognized."
+    return "Take an idempotency_key, send it to the provider, and declare undo_by='key'; or declare probe=."
+
+
+def _advice_for_undo(write: ObservedWrite, injector: FaultInjector) -> str:
+    # A kill affects the undos of all writes; a fault with a target, only that one's.
+    is_affected = injector.target in {None, write} or injector.point.fault is InjectedFault.KILL
+    return _ADVICE_BY_FAULT.get(injector.point.fault, _REPAIR_UNDO) if is_affected else _REPAIR_UNDO
+
+
+def findings_of_state(
+    run: ObservedRun, expected: ProviderState, actual: ProviderState, ignored: Collection[str] = ()
+) -> Iterator[Finding]:
+    """Yield a finding if the undos have left another state. It blames the last write that has touched a wrong value."""
+    wrong = expected.differing(actual).difference(ignored, run.irreversible_paths())
+    if not wrong:
+        return
+    diff = diff_of(expected.describe(wrong), actual.describe(wrong))
+    for write in reversed(run.injector.writes):
+        if wrong & (write.changed | write.undo_changed):
+            problem = f"the undo of {write.description} has not restored the providers' state"
+            yield Finding(problem=problem, diff=diff, advice=_advice_for_undo(write, run.injector))
+            return
+    yield Finding(
+        problem="something besides the steps has changed the providers' state, so no rollback undoes that",
+        diff=diff,
+        advice="Declare the tool that has this effect as compensable or irreversible.",
+    )
+
+
+def findings_of_no_effect(
+    write: ObservedWrite, attempt: ObservedAttempt, success: ObservedAttempt
+) -> Iterator[Finding]:
+    """Yield a finding unless a call that has changed nothing counts as refused, or looks just like a ``success``."""
+    classifier = attempt.invocation.tool.definition.classifier
+    call = attempt.invocation.as_call(write.call)
+    if isinstance(attempt.error, CallNotRecorded):
+        return
+    if attempt.error is not None:
+        # An error that could also follow a write, such as a timeout, rightly counts as unknown.
+        kind = classifier.error_rules().type_to_declare(attempt.error)
+        if kind and not isinstance(classifier.tool_error(attempt.error, call), ToolRefused):
+            yield Finding(
+                problem=f"{write.description} has raised {kind.__name__} without an effect, which counts as unknown",
+                advice=f"If that error comes only before its write, declare refusals=[{kind.__name__}].",
+            )
+        return
+
+    result = for_recording(attempt.result)
+    problem = f"{write.description} has returned {result!r:.200} without an effect, which counts as"
+    match_it = "refusals=, with a function that matches this reason and no other error."
+    try:
+        check_result(call.with_result(attempt.result), classifier)
+    except (ToolRefused, StillPending):
+        return
+    except ToolError:
+        yield Finding(problem=f"{problem} unknown", advice=f"Declare {match_it}")
+        return
+    if not GeneratedValueMap().matches(_without_arguments(success), _without_arguments(attempt)):
+        yield Finding(problem=f"{problem} a success", advice=f"Declare success=; and {match_it}")
+
+
+def _without_arguments(attempt: ObservedAttempt) -> str:
+    """A result without the arguments that it echoes. "Removed lamp" and "Removed invalid-value" then look alike."""
+    text = str(for_recording(attempt.result))
+    for value in attempt.invocation.chosen.values():
+        text = re.sub(rf"(?<!\w){re.escape(str(value))}(?!\w)", "0", text)
+    return text

@@ -1,0 +1,224 @@
+# ruff: noqa: ANN401 - graphs and their options have no common type
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""A conversation of several messages is one test, and the generated tests catch bugs in tools, undos and routing."""
+
+import asyncio
+import runpy
+import uuid
+from contextlib import closing
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
+
+from countermand import Call, Countermand, CountermandError, Policy, Principal, ToolRefused, compensable
+from countermand.agents.langgraph.transaction.run_recorder import read_conversation
+from countermand.runtime.databases import open_checkpoints
+from countermand.saga.policy.approvals import decide_approval, pending_approvals
+from countermand.testing import InjectedFault, check, until, writes_in
+from countermand.testing.replay.bundle import load_bundle
+from countermand.testing.replay.run import replay_bundle
+from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
+from tests.integration.testing.replay.test_replay import Model, Shop
+
+
+@dataclass
+class Hotel:
+    """Each of its bugs leaves the tools' results as they were."""
+
+    bug: str = ""
+    rooms: int = 9
+    rows: dict[str, tuple[str, int, str]] = field(default_factory=dict[str, tuple[str, int, str]])
+    made: list[str] = field(default_factory=list[str])
+
+    def state(self) -> object:
+        return {"rooms": self.rooms, "rows": self.rows}
+
+    def booking(self, **declared: Any) -> Any:
+        def cancel(call: Call[str]) -> None:
+            keeps_suite = self.bug == "an early undo does nothing" and call.args["item"] == "suite"
+            if not keeps_suite and self.rows.pop(call.result, None):
+                self.rooms += 2 if self.bug == "takes two rooms" else 1
+
+        @compensable(undo=cancel, **declared)
+        def book(item: str) -> str:
+            if item == "attic":
+                raise ToolRefused("sold out")
+            self.made.append(item)
+            reference = str(uuid.uuid4())
+            if self.bug != "forgets to save":
+                self.rooms -= 2 if self.bug == "takes two rooms" else 1
+                price = 81 if self.bug == "saves another price" else 80
+                self.rows[reference] = (item, price, datetime.now(UTC).isoformat())
+            return reference
+
+        return book
+
+    def agent(self, *middleware: Any, **declared: Any) -> Any:
+        def greet(item: str) -> str:
+            """Greet."""
+            return item
+
+        tools = [greet] if self.bug == "loses its tool" else [greet, self.booking(**declared)]
+        agent = create_agent(Model(shop=Shop()), tools, middleware=middleware)
+        builder: Any = StateGraph(MessagesState)
+        builder.add_node("desk", agent).add_node("complaints", agent)
+        return builder.add_edge(START, "complaints" if self.bug == "routes wrongly" else "desk").compile(
+            InMemorySaver()
+        )
+
+
+def run_generated_tests(graph: Any, path: Path, hotel: Hotel) -> None:
+    def replay(_name: str, bundle: Path, **options: Any) -> None:
+        replay_bundle(graph, bundle, **options)
+
+    tests = runpy.run_path(str(path.with_suffix(".py")))
+    tests["test_conversation"](replay, hotel.state)
+    for write in writes_in(path):
+        tests["test_rollback_after"](replay, hotel.state, write)
+
+
+BUGS = {
+    "forgets to save": r"message 2: 'book:suite'\nthe providers' state differs after book\(item='suite'\)",
+    "takes two rooms": r"-state.rooms: changed by -1\n  \+state.rooms: changed by -2",
+    "saves another price": r'\+state.rows: added=\["suite", 81',
+    "an early undo does nothing": r"the undo of book\(item='suite'\) has not restored",
+    "loses its tool": r"book\(item='suite'\) is not called; .*book is not a valid tool",
+    "routes wrongly": r"message 1: 'greet:Ada'\n(?s:.*)-desk/model(?s:.*)\+complaints/model",
+}
+
+
+async def test_the_generated_tests_catch_each_bug(sagas: Countermand) -> None:
+    hotel = Hotel()
+    graph = sagas.wrap(hotel.agent())
+    path = await recorded(sagas, graph, "greet:Ada", "book:suite", "book:single book:attic", "book:double")
+    rows = hotel.rows.copy()
+
+    run_generated_tests(graph, path, hotel)
+    assert (writes_in(path), hotel.rows) == (["1-book", "2-book", "4-book"], rows)
+
+    for bug, failure in BUGS.items():
+        broken = Hotel(bug)
+        with pytest.raises(AssertionError, match=failure):
+            run_generated_tests(Countermand(name="hotel").wrap(broken.agent()), path, broken)
+
+
+async def test_no_real_tool_runs_without_a_state(sagas: Countermand) -> None:
+    hotel = Hotel()
+    graph = sagas.wrap(hotel.agent())
+    path = await recorded(sagas, graph, "book:suite")
+
+    for record in (False, True):
+        with pytest.raises(CountermandError, match="no tool has run"):
+            replay_bundle(graph, path, record=record)
+    replay_bundle(graph, path, recorded=ALL, record=True)
+
+    assert hotel.made == ["suite"]
+
+
+def decided(kind: str, **fields: object) -> Command[Any]:
+    return Command(resume={"decisions": [{"type": kind, **fields}]})
+
+
+@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("form", ["structured", "text", "LangChain's"])
+async def test_each_decision_goes_to_its_own_call(sagas: Countermand, form: Any) -> None:
+    hotel = Hotel()
+    edit = decided("edit", edited_action={"name": "book", "args": {"item": "twin"}})
+    answers: list[Any] = [decided("reject"), decided("approve")]
+    if form == "LangChain's":
+        graph = sagas.wrap(hotel.agent(HumanInTheLoopMiddleware({"book": True})))
+    else:
+        graph = sagas.wrap(hotel.agent(approval="always"), approvals=form)
+    if form == "text":
+        answers = [Command(resume=text) for text in ("no", "what does it cost?", "yes")]
+    path = await recorded(sagas, graph, "book:suite book:single", *answers, "book:double", edit, "book:unanswered")
+
+    replay_bundle(graph, path, state=hotel.state)
+    assert hotel.made == ["single", "twin"] * 2
+
+    with pytest.raises(AssertionError, match=r"book\(item='suite'\) is called, and is not recorded"):
+        replay_bundle(Countermand(name="hotel").wrap(hotel.agent()), path, state=hotel.state)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("four_eyes", [False, True])
+@pytest.mark.parametrize("is_served", [False, True])
+async def test_the_decisions_of_the_inbox_are_replayed(sagas: Countermand, is_served: bool, four_eyes: bool) -> None:
+    hotel = Hotel()
+    ada = Principal(user="ada")
+    options: dict[str, Any] = {} if is_served else {"approvals": "inbox", "principal": ada}
+    graph = sagas.wrap(hotel.agent(approval="always"), policy=Policy(four_eyes=four_eyes), **options)
+    client = await sagas.client()
+
+    async def talk() -> None:
+        chat = sagas.chat(sagas.serve(graph, name="hotel"), session=name, principal=ada) if is_served else None
+        for text in ("greet:Ada", "book:suite book:single"):
+            await (
+                chat.asay(text) if chat else graph.ainvoke({"messages": [text]}, {"configurable": {"thread_id": name}})
+            )
+
+    async def has_decided_all() -> bool:
+        for request in (await pending_approvals(client)).requests:
+            if request.tool == "book" and "item" in request.args:
+                await decide_approval(client, request.id, granted=request.args["item"] == "single", by="olga")
+        with closing(open_checkpoints(sagas.settings)) as store:
+            return bool(hotel.made) and read_conversation(store, name)[-1].reply == "Done."
+
+    name = uuid.uuid4().hex
+    await asyncio.gather(talk(), until(has_decided_all))
+    path = await saved(sagas, name)
+
+    replay_bundle(graph, path, state=hotel.state)
+
+    assert (len(load_bundle(path).messages), hotel.made) == (2, ["single", "single"])
+
+
+async def test_a_chat_that_waits_in_an_interrupt_is_one_test(sagas: Countermand) -> None:
+    hotel = Hotel()
+    book = hotel.booking()
+    question = ["Anything else?"]
+
+    def act(state: MessagesState) -> None:
+        book.invoke({"item": state["messages"][-1].text})
+
+    def listen(_state: MessagesState) -> dict[str, Any]:
+        return {"messages": [interrupt(question[0])]}
+
+    builder: Any = StateGraph(MessagesState)
+    builder.add_sequence([act, listen]).add_edge(START, "act").add_edge("listen", "act")
+    chat = sagas.wrap(builder.compile(InMemorySaver()), on_interrupt="commit")
+    path = await recorded(sagas, chat, "suite", Command(resume="single"))
+    hotel.made.clear()
+
+    report = check(chat, path, state=hotel.state, faults=[InjectedFault.ROLLBACK])
+    assert hotel.made == ["suite", "single", "suite", "suite", "single"]
+    assert not any(run.notes for run in report.runs)
+
+    hotel.made.clear()
+    question[0] = "Which room shall I cancel?"
+    with pytest.raises(AssertionError, match=r"-Anything else\?\n  \+Which room"):
+        replay_bundle(chat, path, state=hotel.state)
+    assert hotel.made == ["suite"]
+
+
+async def test_a_conversation_begins_with_its_thread_and_ends_with_the_named_saga(sagas: Countermand) -> None:
+    book = Hotel().agent()
+    await recorded(sagas, sagas.wrap(book), "greet:earlier")
+    restarted = sagas.wrap(book.copy({"checkpointer": InMemorySaver()}))
+    await recorded(sagas, restarted, "greet:Ada", "book:suite")
+    report = await sagas.areport(restarted, THREAD)
+    assert report is not None
+    await recorded(sagas, restarted, "book:single")
+
+    bundle = load_bundle(await saved(sagas, report.id))
+
+    assert [message.title for message in bundle.messages] == ["'greet:Ada'", "'book:suite'"]
