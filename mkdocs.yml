@@ -109,7 +109,6 @@ nav:
       - docs/reference/revocation.md
       - docs/reference/agents.md
       - docs/reference/batches.md
-      - docs/reference/testing.md
       - docs/reference/web.md
       - docs/reference/deployment.md
       - docs/reference/operations.md

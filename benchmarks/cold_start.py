@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-QUICKSTART = Path(__file__).parents[1] / "examples" / "quickstart.py"
-
 APP = '''
 from langchain.agents import create_agent
 
@@ -25,7 +23,7 @@ from countermand.testing import ScriptedModel
 
 rows = set()
 
-@compensable(undo=lambda call: rows.discard(call.result))
+@compensable(undo=UNDO)
 def book(item: str) -> str:
     """Book an item."""
     rows.add(item)
@@ -50,6 +48,11 @@ class Checkout:
     python: str
     folder: Path
 
+    @property
+    def root(self) -> Path:
+        """The checkout, which has the Python in ``.venv/bin``."""
+        return Path(self.python).absolute().parents[2]
+
     def run(self, *arguments: str, **variables: str) -> float:
         """Run Python, and return its seconds."""
         # An installed package has compiled modules.
@@ -61,18 +64,19 @@ class Checkout:
 
     def record(self) -> None:
         """Write the application, its bundle and its test."""
-        (self.folder / "app.py").write_text(APP)
+        is_of_version_05 = 'version = "0.5' in (self.root / "pyproject.toml").read_text()
+        undo = "lambda result: rows.discard(result)" if is_of_version_05 else "lambda call: rows.discard(call.result)"
+        (self.folder / "app.py").write_text(APP.replace("UNDO", undo))
         graph = ("--graph", "app:agent")
         self.run("-m", "countermand", "chat", *graph, "--session", "trip", "-m", "Go", COUNTERMAND_RECORD_RUNS="1")
         self.run("-m", "countermand", "replay", "record", "trip/t1", *graph, "-o", "trip.json")
         self.run("-m", "countermand", "down")
-        is_of_version_05 = "format" not in json.loads((self.folder / "trip.json").read_text())
         (self.folder / "test_trip.py").write_text(TEST.format(options=', real=["*"]' if is_of_version_05 else ""))
 
     def measure(self) -> dict[str, float]:
         """The seconds of one round."""
         with tempfile.TemporaryDirectory() as empty:
-            quickstart = self.run(str(QUICKSTART), COUNTERMAND_STATE_FOLDER=empty)
+            quickstart = self.run(str(self.root / "examples" / "quickstart.py"), COUNTERMAND_STATE_FOLDER=empty)
             self.run("-m", "countermand", "down", COUNTERMAND_STATE_FOLDER=empty)
         return {"quickstart": quickstart, "replay_test": self.run("-m", "pytest", "-q")}
 

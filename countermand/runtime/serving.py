@@ -22,6 +22,7 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.databases import open_audit_log, open_checkpoints
 from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.endpoints import NEEDS_STORAGE
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activity_context import Activity
@@ -55,7 +56,7 @@ async def serving(
     With ``drains``, running calls have ``settings.drain_seconds`` to finish afterwards.
     """
     async with AsyncExitStack() as stack:
-        endpoints = await stack.enter_async_context(use_servers(settings))
+        endpoints = await stack.enter_async_context(use_servers(settings, needs=NEEDS_STORAGE))
 
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
         cipher = await asyncio.to_thread(load_cipher, settings.state_folder)

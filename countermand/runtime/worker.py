@@ -25,6 +25,7 @@ from countermand.agents.batch.client import queue_of_batches
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
+from countermand.saga.model.ids import UNVERSIONED
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins
@@ -115,6 +116,7 @@ def build_worker(
         client,
         interceptors=interceptors,
         deployment_config=deployment,
+        build_id=None if deployment else UNVERSIONED,
         task_queue=task_queue,
         max_concurrent_activities=activities,
         max_concurrent_workflow_tasks=workflow_tasks,
@@ -138,6 +140,7 @@ def graph_worker(
         activities=[plugin_of(client).graphs.run_graph, plugin_of(client).sessions.answer_message],
         plugins=tracing_plugins(),
         deployment_config=deployment,
+        build_id=None if deployment else UNVERSIONED,
         max_concurrent_activities=ACTIVITIES,
         # Each open poll of a frozen process still receives a run, which is then lost too.
         activity_task_poller_behavior=PollerBehaviorSimpleMaximum(2),

@@ -16,8 +16,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
 from functools import cache
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from temporalio.api.namespace.v1 import UpdateNamespaceInfo
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest
@@ -31,17 +32,16 @@ from countermand._imports import install_command
 from countermand.runtime.embedded.endpoints import EmbeddedServerError
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
-from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
-from countermand.saga.storage.database import open_database
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.tools.loading import load_tools
+
+if TYPE_CHECKING:
+    from countermand.runtime.plugin import CountermandPlugin
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""
@@ -54,7 +54,7 @@ _CHECK_BACKOFF = Backoff(0.01, 0.25, factor=1.5)
 
 
 @asynccontextmanager
-async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenerator[Client]:
+async def temporal_local(plugin: "CountermandPlugin | None" = None) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory, on a free port.
 
     Args:
@@ -63,7 +63,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
     Raises:
         EmbeddedServerError: The server's program is not installed.
     """
-    plugin = plugin or CountermandPlugin(load_tools(Settings().app))
+    plugin = plugin or _default_plugin()
     async with _temporary_database() as database, await _start_local([plugin, database]) as env:
         marked = UpdateNamespaceInfo(data={TEST_NAMESPACE: "true"})
         await env.client.workflow_service.update_namespace(
@@ -72,9 +72,19 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
         yield env.client
 
 
+def _default_plugin() -> "CountermandPlugin":
+    from countermand.runtime.plugin import CountermandPlugin  # noqa: PLC0415 - see ``new_namespace``
+
+    return CountermandPlugin(load_tools(Settings().app))
+
+
 @asynccontextmanager
 async def _temporary_database() -> AsyncGenerator[Plugin]:
     """A database that lasts as long as a test server. That of an earlier plugin's audit log takes precedence."""
+    from countermand.saga.audit.database import LOG_SCHEMA  # noqa: PLC0415 - see ``new_namespace``
+    from countermand.saga.records.shared_database import SharedDatabase  # noqa: PLC0415
+    from countermand.saga.storage.database import open_database  # noqa: PLC0415
+
     with tempfile.TemporaryDirectory(prefix="countermand-") as folder:
         engine = open_database(Path(folder) / "shared.db", LOG_SCHEMA, create=True)
         try:
@@ -88,7 +98,10 @@ def new_namespace() -> tuple[str, str]:
     name = f"test-{uuid.uuid4().hex[:12]}"
     # ``asyncio.run`` needs a thread of its own, since the caller's thread may have a running event loop.
     with ThreadPoolExecutor(1) as thread:
-        client = thread.submit(_process_server).result().client
+        starting = thread.submit(_process_server)
+        # A worker's modules take as long to load as the server takes to start.
+        import_module("countermand.runtime.serving")
+        client = starting.result().client
         thread.submit(asyncio.run, _register(client, name)).result()
     return client.service_client.config.target_host, name
 
@@ -125,7 +138,7 @@ async def _start_local(plugins: list[Plugin], runtime: Runtime | None = None) ->
 
 
 @asynccontextmanager
-async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGenerator[WorkflowEnvironment]:
+async def temporal_skipping(plugin: "CountermandPlugin | None" = None) -> AsyncGenerator[WorkflowEnvironment]:
     """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows.
 
     Args:
@@ -142,7 +155,7 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
             env = await WorkflowEnvironment.start_time_skipping(
                 test_server_existing_path=program,
                 test_server_startup_timeout=_START_TIMEOUT,
-                plugins=[plugin or CountermandPlugin(load_tools(Settings().app)), database],
+                plugins=[plugin or _default_plugin(), database],
             )
         async with env:
             yield env

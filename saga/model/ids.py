@@ -60,6 +60,9 @@ STARTED_BY = "countermand.started_by"
 SAGA_RUN = "countermand.saga_run"
 """The memo of a retry that has no saga of its own: its run's id, and that of the attempt that has committed."""
 
+UNVERSIONED = "unversioned"
+"""The build id of a worker without one. The SDK's default is a hash of all loaded modules, which takes 0.4 s."""
+
 CLIENT_OVERDUE = "countermand.client_overdue"
 """The memo of a saga whose lease is in its grace period."""
 

@@ -51,7 +51,7 @@ PUBLIC = {
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
         DemoApplication SimulatorState acheck check isolated load_model simulator_url temporal_local
-        temporal_skipping until
+        temporal_skipping until writes_in
     """,
 }
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""

@@ -16,6 +16,7 @@ from countermand.agents.langgraph.transaction.tool_activities import ResultBacku
 from countermand.saga.client.engine import ClientEngine
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.history.runs import closed_sagas_of
+from countermand.saga.model.ids import UNVERSIONED
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 
@@ -95,6 +96,7 @@ class TransactionEngine(ClientEngine):
         return Worker(
             plain,
             task_queue=self.own_queue,
+            build_id=UNVERSIONED,
             activities=[self.activities.own],
             interceptors=[ResultBackupInterceptor(self.activities), *interceptors],
             max_concurrent_activities=_CONCURRENT_CALLS,

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from countermand.runtime.embedded.endpoints import (
+    NEEDS_ALL,
     EmbeddedServerError,
     ServerEndpoints,
     SupervisorReply,
@@ -50,7 +51,7 @@ class SupervisorLease:
 
 @asynccontextmanager
 async def use_servers(
-    settings: Settings, *, notify: Callable[[str], None] | None = None
+    settings: Settings, *, notify: Callable[[str], None] | None = None, needs: bytes = NEEDS_ALL
 ) -> AsyncGenerator[ServerEndpoints]:
     """Provide the servers while the body runs.
 
@@ -60,6 +61,7 @@ async def use_servers(
     Args:
         settings: Configured addresses take precedence over embedded ones.
         notify: Called with a line of text before servers are started, which takes some seconds.
+        needs: Which embedded servers to wait for.
 
     Raises:
         EmbeddedServerError: The servers could not be started.
@@ -74,11 +76,11 @@ async def use_servers(
         )
         return
 
-    lease = await find_servers(settings.state_folder)
+    lease = await find_servers(settings.state_folder, needs)
     if lease is None:
         if notify:
             notify("Starting Temporal, Valkey and a worker …")
-        lease = await _start(settings)
+        lease = await _start(settings, needs)
     try:
         yield _endpoints_from(lease.reply, settings)
     finally:
@@ -102,7 +104,7 @@ async def simulator_url(*, start: bool = False) -> AsyncGenerator[str]:
         yield settings.world_url
 
 
-async def find_servers(folder: Path) -> SupervisorLease | None:
+async def find_servers(folder: Path, needs: bytes = NEEDS_ALL) -> SupervisorLease | None:
     """A lease on the folder's servers, or None if none run. Waits for servers that are starting or stopping.
 
     Raises:
@@ -112,7 +114,7 @@ async def find_servers(folder: Path) -> SupervisorLease | None:
     try:
         async with asyncio.timeout(_DEADLINE):
             while True:
-                if lease := await _request_lease(folder):
+                if lease := await _request_lease(folder, needs):
                     return lease
                 # Without a reply, a supervisor may be starting or stopping. Only its lock shows that there is none.
                 if supervisor_pid(folder) is None:
@@ -125,10 +127,11 @@ async def find_servers(folder: Path) -> SupervisorLease | None:
         ) from error
 
 
-async def _request_lease(folder: Path) -> SupervisorLease | None:
+async def _request_lease(folder: Path, needs: bytes) -> SupervisorLease | None:
     """Connect to the folder's supervisor and read its reply. Returns None if there is no socket, or no reply."""
     with suppress(FileNotFoundError, ConnectionError):
         reader, writer = await asyncio.open_unix_connection(socket_path(folder))
+        writer.write(needs)
         if line := await reader.readline():
             return SupervisorLease(SupervisorReply.model_validate_json(line), writer)
         writer.close()
@@ -151,11 +154,11 @@ async def wait_until_stopped(folder: Path) -> None:
         ) from error
 
 
-async def _start(settings: Settings) -> SupervisorLease:
+async def _start(settings: Settings, needs: bytes) -> SupervisorLease:
     """Start a supervisor, and return a lease on it, or on one that another command has started at the same time."""
     folder = settings.state_folder
     supervisor = await asyncio.to_thread(_spawn, settings)
-    while (lease := await find_servers(folder)) is None:
+    while (lease := await find_servers(folder, needs)) is None:
         exit_code = supervisor.poll()
         if exit_code:
             raise EmbeddedServerError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")

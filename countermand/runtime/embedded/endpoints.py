@@ -44,8 +44,13 @@ class ServerEndpoints(FrozenModel):
     embedded: bool = False
 
 
+NEEDS_ALL = b"all\n"
+NEEDS_STORAGE = b"storage\n"
+"""A client's first line. An application has its own workers, and so needs only Temporal and Valkey."""
+
+
 class SupervisorReply(FrozenModel):
-    """A supervisor's reply to a client: the endpoints once all servers are healthy, or an error in one line."""
+    """A supervisor's reply to a client: the endpoints once its servers are healthy, or an error in one line."""
 
     pid: int
     logs: str

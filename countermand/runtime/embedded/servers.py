@@ -10,19 +10,17 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from pathlib import Path
 
 from pydantic import Field
-from redis.asyncio import Redis
 from temporalio.api.namespace.v1 import NamespaceConfig
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, UpdateNamespaceRequest
 from temporalio.client import Client
 
-from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import (
     EmbeddedServerError,
     ServerEndpoints,
@@ -35,7 +33,6 @@ from countermand.runtime.embedded.programs import find_temporal, find_valkey, re
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel, SagaOptions
-from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes
 from countermand.saga.storage.envelope import Cipher
 from countermand.settings import TEST_FOLDER, WORLD_TOKEN, Queues, Settings
@@ -367,8 +364,14 @@ async def temporal_alone(settings: Settings) -> AsyncGenerator[ServerEndpoints]:
                 yield endpoints_of(settings, ports)
 
 
-async def prepare_namespace(endpoints: ServerEndpoints, cipher: Cipher | None = None) -> None:
-    """Set a new namespace's retention, which is 24 hours by default, and create the janitor's schedule."""
+async def prepare_namespace(
+    endpoints: ServerEndpoints, cipher: Cipher | None = None, *, starting: Sequence[EmbeddedServer] = ()
+) -> None:
+    """Wait for servers, set a new namespace's retention, which is 24 hours by default, and schedule the janitor."""
+    from countermand.payloads.converter import data_converter  # noqa: PLC0415 - these load while the servers start
+    from countermand.saga.recovery.janitor import schedule_janitor  # noqa: PLC0415
+
+    await asyncio.gather(*(server.wait_healthy() for server in starting))
     client = await Client.connect(
         endpoints.temporal_host,
         namespace=endpoints.namespace,
@@ -392,6 +395,8 @@ def valkey(ports: ServerPorts, folder: Path, secret: str = "") -> EmbeddedServer
     command = [str(program.path), str(config), "--bind", "127.0.0.1", "--port", str(ports.redis), "--save", ""]
 
     async def healthy() -> bool:
+        from redis.asyncio import Redis  # noqa: PLC0415 - it loads while Temporal starts
+
         async with Redis(host="127.0.0.1", port=ports.redis, password=secret or None, socket_timeout=1) as client:
             return bool(await client.ping())
 

@@ -1,8 +1,9 @@
 """The supervisor: the process that runs all servers of a state folder, for all the commands that use them.
 
-It locks the folder, so that there is only one, and listens on a Unix socket. It then starts Temporal, Valkey and the
-workers, and restarts any that exits. A command that connects gets one line: the servers' addresses, or why they did not
-start. ``connect.py`` is the other side of this exchange.
+It locks the folder, so that there is only one, and listens on a Unix socket. It then starts Temporal and Valkey, and
+restarts any server that exits. The workers and the demo's providers take seconds of processor time, so they start only
+when a command asks for them, or when an application stays. A client that connects says what it needs, and gets one
+line: the servers' addresses, or why they did not start. ``connect.py`` is the other side of this exchange.
 """
 
 import asyncio
@@ -10,12 +11,13 @@ import contextlib
 import logging
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from countermand.payloads.encryption import KEY_FILE as PAYLOAD_KEY_FILE
 from countermand.payloads.encryption import load_cipher, new_key
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import (
+    NEEDS_STORAGE,
     EmbeddedServerError,
     ServerEndpoints,
     SupervisorReply,
@@ -33,6 +35,9 @@ from countermand.settings import Settings
 
 IDLE_TIMEOUT = 5.0
 """Seconds after the last command until the servers stop."""
+
+_WORKERS_AFTER = 15.0
+"""Seconds after which the workers start unasked, since an application that keeps running needs their janitor."""
 
 STAY = b"stay\n"
 """The message by which a client keeps the servers running when no command uses them."""
@@ -69,7 +74,10 @@ class ServerSupervisor:
         self._while_used = while_used
         self._announce = announce
         self._reply: asyncio.Future[SupervisorReply] = asyncio.get_running_loop().create_future()
+        self._storage_reply: asyncio.Future[SupervisorReply] = asyncio.get_running_loop().create_future()
+        self._needs_workers = asyncio.Event()
         self._reply_sent = asyncio.Event()
+        self._is_unused = asyncio.Event()
         self._leases: set[asyncio.StreamWriter] = set()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._servers: list[EmbeddedServer] = []
@@ -121,7 +129,9 @@ class ServerSupervisor:
 
     async def _report(self, error: EmbeddedServerError) -> None:
         """Send an error to the waiting clients, and to the command that is about to connect."""
-        self._reply.set_result(self._make_reply(error=str(error)))
+        for reply in (self._storage_reply, self._reply):
+            if not reply.done():
+                reply.set_result(self._make_reply(error=str(error)))
         # With ``while_used``, a command has started this supervisor. After a plain ``countermand up``, there may be no
         # client to wait for.
         if self._while_used or self._leases:
@@ -130,45 +140,66 @@ class ServerSupervisor:
 
     async def _run_servers(self, lock: int) -> None:
         """Start the servers, reply to the clients, and keep the servers running until this task is cancelled."""
+        servers.check_folder_version(self._folder)
+        self._create_missing_keys()
         # The watchdog inherits the lock: if this process is killed, no new supervisor starts before the servers end.
-        with watched_group(lock) as group:
+        with watched_group(lock) as group, self._ports.reserved() as ports:
+            endpoints = servers.endpoints_of(self._settings, ports, access_secret(self._folder))
+            parts = [
+                asyncio.create_task(run(group, ports, endpoints)) for run in (self._run_storage, self._run_workers)
+            ]
             try:
-                with self._ports.reserved() as ports:
-                    endpoints = await self._start(group, ports)
-                reply = self._make_reply(endpoints=endpoints)
-                self._reply.set_result(reply)
-                self._announce(reply)
-                self._restart_idle_timer()
-                await asyncio.gather(*(self._keep_running(server, group) for server in self._servers))
+                await asyncio.gather(*parts)
             finally:
+                for part in parts:
+                    part.cancel()
+                await asyncio.wait(parts)
                 for server in reversed(self._servers):
                     await server.stop()
 
-    async def _start(self, group: int, ports: servers.ServerPorts) -> ServerEndpoints:
-        """Start all servers at once, and return their addresses when a chat could begin."""
-        servers.check_folder_version(self._folder)
-        self._create_missing_keys()
-        secret = access_secret(self._folder)
-        endpoints = servers.endpoints_of(self._settings, ports, secret)
+    async def _run_storage(self, group: int, ports: servers.ServerPorts, endpoints: ServerEndpoints) -> None:
+        """Run Temporal, and Valkey unless the user has configured another Redis."""
+        storage = [servers.temporal(self._settings, ports, self._folder)]
+        if "redis_url" not in self._settings.configured_urls:
+            storage.append(servers.valkey(ports, self._folder, access_secret(self._folder)))
+        await self._start(storage, group)
+        await servers.prepare_namespace(endpoints, load_cipher(self._folder), starting=storage)
 
-        temporal = servers.temporal(self._settings, ports, self._folder)
-        others: list[EmbeddedServer] = []
-        # A server for which the user has configured a URL is not started.
-        configured = self._settings.configured_urls
-        if "redis_url" not in configured:
-            others.append(servers.valkey(ports, self._folder, secret))
-        # The "world" server simulates the providers that a demo's tools call. Its URL is empty if no demo is installed.
-        if endpoints.world_url and "world_url" not in configured:
-            others.append(servers.world(ports, self._folder, secret))
-        others.append(servers.worker(self._settings, endpoints, self._folder, "chats"))
-        batch_worker = servers.worker(self._settings, endpoints, self._folder, "batches")
+        self._storage_reply.set_result(self._make_reply(endpoints=endpoints))
+        self._restart_idle_timer()
+        await asyncio.gather(*(self._keep_running(server, group) for server in storage))
 
-        for server in (temporal, *others, batch_worker):
+    async def _run_workers(self, group: int, ports: servers.ServerPorts, endpoints: ServerEndpoints) -> None:
+        """Run the workers and the demo's simulated providers, once they are needed."""
+        if self._while_used:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._needs_workers.wait(), _WORKERS_AFTER)
+        for_chats = [servers.worker(self._settings, endpoints, self._folder, "chats")]
+        # The providers' URL is empty if no demo is installed.
+        if endpoints.world_url and "world_url" not in self._settings.configured_urls:
+            for_chats.insert(0, servers.world(ports, self._folder, access_secret(self._folder)))
+        workers = [*for_chats, servers.worker(self._settings, endpoints, self._folder, "batches")]
+
+        try:
+            await self._start(workers, group)
+            reply = await asyncio.shield(self._storage_reply)
+            # Don't wait for the batches' worker, so that a chat can begin earlier.
+            await asyncio.gather(*(server.wait_healthy() for server in for_chats))
+        except EmbeddedServerError as error:
+            self._reply.set_result(self._make_reply(error=str(error)))
+            if self._leases:
+                # An application may be in the middle of a saga, and needs Temporal until it exits.
+                await self._is_unused.wait()
+            raise
+        self._reply.set_result(reply)
+        self._announce(reply)
+        await asyncio.gather(*(self._keep_running(server, group) for server in workers))
+
+    async def _start(self, starting: Sequence[EmbeddedServer], group: int) -> None:
+        # The servers stop in reverse order, so all of these are listed before any other can be.
+        self._servers += starting
+        for server in starting:
             await server.start(group)
-            self._servers.append(server)
-        # Don't wait for the batches' worker, so that a chat can begin earlier.
-        await asyncio.gather(self._prepare_temporal(temporal, endpoints), *(server.wait_healthy() for server in others))
-        return endpoints
 
     def _create_missing_keys(self) -> None:
         """Create the key that signs the audit log and the key that encrypts payloads, unless they exist."""
@@ -177,10 +208,6 @@ class ServerSupervisor:
         if load_cipher(self._folder) is None:
             # Even on a laptop, payloads are encrypted: every user of the machine can reach Temporal.
             write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
-
-    async def _prepare_temporal(self, temporal: EmbeddedServer, endpoints: ServerEndpoints) -> None:
-        await temporal.wait_healthy()
-        await servers.prepare_namespace(endpoints, load_cipher(self._folder))
 
     async def _keep_running(self, server: EmbeddedServer, group: int) -> None:
         """Restart a server whenever it exits: immediately at first, then with increasing delays."""
@@ -200,9 +227,14 @@ class ServerSupervisor:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Reply to a client. Its open connection is its lease on the servers."""
         self._leases.add(writer)
+        self._is_unused.clear()
         self._restart_idle_timer()
         try:
-            reply = await asyncio.shield(self._reply)
+            if await reader.readline() == NEEDS_STORAGE:
+                reply = await asyncio.shield(self._storage_reply)
+            else:
+                self._needs_workers.set()
+                reply = await asyncio.shield(self._reply)
             if self._stopping:
                 # Without a reply, the client waits for the end of these servers, and starts new ones.
                 return
@@ -219,6 +251,8 @@ class ServerSupervisor:
             log.debug("client disconnected")
         finally:
             self._leases.discard(writer)
+            if not self._leases:
+                self._is_unused.set()
             self._restart_idle_timer()
             writer.close()
 
@@ -228,7 +262,7 @@ class ServerSupervisor:
             self._idle_timer.cancel()
             self._idle_timer = None
 
-        has_started = self._reply.done()
+        has_started = self._storage_reply.done()
         if self._while_used and has_started and not self._leases:
             self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._stop)
 
