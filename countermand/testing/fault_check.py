@@ -183,10 +183,10 @@ class _FaultCheck:
                 if self.driver.is_scripted:
                     return RunReport(name=_PLAIN, finding=rollback)
                 return RunReport(name=_PLAIN, notes=(f"As recorded, {rollback.problem}",))
-        return RunReport(name=_PLAIN, notes=tuple(await self._differences_of_plain()))
+        return await self._run_plain()
 
-    async def _differences_of_plain(self) -> list[str]:
-        needs_saga = ["Not tested: this code does not run without Countermand."]
+    async def _run_plain(self) -> RunReport:
+        needs_saga = RunReport(name=_PLAIN, is_skipped=True, notes=("This code does not run without Countermand.",))
         if self.driver.graph is None:
             return needs_saga
         plain = await self._with_recorded_tools(is_plain=True)
@@ -194,11 +194,13 @@ class _FaultCheck:
             return needs_saga
         difference = next(self.driver.differences(plain), None)
         if difference is None:
-            return []
+            return RunReport(name=_PLAIN)
         # A node may read the providers itself, and miss the effects. Then the wrapped graph differs in the same run.
         if any(self.driver.differences(await self._with_recorded_tools(is_plain=False))):
-            return ["Not tested: the graph depends on more than the results of its model and its tools."]
-        return [f"Without Countermand, the conversation differs at {difference.model_copy(update={'advice': ''})}"]
+            note = "The graph depends on more than the results of its model and its tools."
+            return RunReport(name=_PLAIN, is_skipped=True, notes=(note,))
+        note = f"Without Countermand, the conversation differs at {difference.model_copy(update={'advice': ''})}"
+        return RunReport(name=_PLAIN, notes=(note,))
 
     async def _with_recorded_tools(self, *, is_plain: bool) -> ReplayRun:
         bundle = self.driver.bundle
@@ -213,7 +215,7 @@ class _FaultCheck:
             names = ", ".join(sorted(self.first.undeclared))
             yield f"These tools are not declared, so no rollback undoes what they may change: {names}."
         graph = self.driver.graph
-        if graph and not graph.checkpointer and any(message.approvals for message in self.first.messages):
+        if graph and not graph.checkpointer and any(message.approvals for message in self.first.actual.messages):
             yield "Under invoke(), an approval needs a checkpointer: give the graph one, or declare approval='never'."
 
     def _fault_points(self) -> Iterator[FaultPoint]:
@@ -234,10 +236,9 @@ class _FaultCheck:
     def _invalid_arguments(self) -> Iterator[ArgumentOverride]:
         """Yield an invalid value for each text and number in the model's first call of each tool with an effect."""
         first_calls: dict[str, JsonObject] = {}
-        for message in self.first.messages:
-            for model_call in message.model_calls:
-                for call in cast("list[Any]", (model_call.answer or {}).get("tool_calls", [])):
-                    first_calls.setdefault(call["name"], call["args"])
+        for model_call in self.first.actual.model_calls:
+            for call in cast("list[Any]", (model_call.answer or {}).get("tool_calls", [])):
+                first_calls.setdefault(call["name"], call["args"])
 
         for write in self.first.real_writes:
             args = first_calls.pop(write.tool.name, {}) if self._success_of(write.tool.name) else {}
@@ -307,8 +308,8 @@ class _FaultCheck:
                 if finding or not self._has_repeated(run, times):
                     # It is no fault if the first customer has taken the only seat.
                     await run.observed.revoke(run.observed.saga_ids)
-                    notes = () if finding else ("Not tested: the conversation can't be repeated.",)
-                    return RunReport(name=fault, fault=fault, finding=finding, notes=notes)
+                    notes = () if finding else ("The conversation can't be repeated.",)
+                    return RunReport(name=fault, fault=fault, finding=finding, notes=notes, is_skipped=not finding)
             findings = await _revoke_out_of_order(run.observed, saga_ids[1], saga_ids[2], states)
         return RunReport(name=fault, fault=fault, finding=next(iter(findings), None))
 

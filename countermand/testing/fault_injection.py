@@ -118,6 +118,7 @@ class ObservedWrite:
     Attributes:
         earlier: The number of earlier writes of the same tool in this run.
         context: The activity's context variables, in which the tool's functions find their connections.
+        was_accepted: Whether the tool has returned a result, or said that the call is pending.
         result: What the tool returned, even if a fault hid that from the saga.
         changed: The paths of the state that its call changed.
         undo_changed: The paths that its undos changed.
@@ -130,6 +131,7 @@ class ObservedWrite:
     args: JsonObject
     earlier: int
     context: contextvars.Context
+    was_accepted: bool = False
     result: JsonObject | None = None
     changed: set[str] = field(default_factory=set[str])
     undo_changed: set[str] = field(default_factory=set[str])
@@ -389,6 +391,7 @@ class FaultInjector(ToolInterceptor):
         """Let a call reach its provider. Keep its result in ``write``, and add the paths it changes to ``changed``."""
         async with self._recording_changes(changed):
             output = cast("StepOutput", await run())
+        write.was_accepted = True
         write.result = output.result or write.result
         write.call = write.call.model_copy(update={"snapshot": output.snapshot or write.call.snapshot})
         return output

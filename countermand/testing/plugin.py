@@ -66,7 +66,7 @@ def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
             )
         except AssertionError as difference:
             # Without the frames of the threads in between.
-            raise AssertionError(*difference.args) from None
+            raise AssertionError(*difference.args) from difference.__cause__
         # Unlike a warning, a property fails no test under ``-W error``. It also reaches xdist's main process.
         cast("Any", request).node.user_properties.extend((_NOTE, note) for note in report.notes)
 

@@ -34,8 +34,7 @@ from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, TEST_NAMESPACE
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.tools.loading import load_tools

@@ -12,6 +12,9 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import CountermandError
 
+TEST_NAMESPACE = "countermand.test_namespace"
+"""A key in the data of a namespace whose tests each have their own database."""
+
 RETENTION_AT_LEAST = timedelta(days=7)
 """The history is the ledger that recovery reads: retention bounds how late a terminated saga can be recovered."""
 

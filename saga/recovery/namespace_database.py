@@ -24,12 +24,10 @@ from countermand.saga.audit.database import LOG_SCHEMA, NamespaceRow
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.errors import AuditError, NoDatabase, WrongDatabase
 from countermand.saga.records.shared_database import database_of
+from countermand.saga.recovery.namespace import TEST_NAMESPACE
 from countermand.saga.storage.database import is_missing_file, open_database, reading
 
 _SCHEDULE = "countermand-database"
-
-TEST_NAMESPACE = "countermand.test_namespace"
-"""A key in the data of a namespace whose tests each have their own database."""
 
 
 async def register_database(client: Client) -> None:

@@ -298,7 +298,7 @@ class RunRecorder(BaseCallbackHandler):
     ) -> None:
         """Record what the code of a declared tool has returned or raised."""
         with never_failing():
-            kept = None if error else _kept(results_of(invocation), result)
+            kept = None if error else recorded_result(results_of(invocation), result)
             args = for_recording(invocation.chosen)
             call = RecordedToolCall(tool=invocation.tool.name, args=args, inside=self._around(invocation), result=kept)
             self._add(call, step, error, already_handled)
@@ -389,7 +389,7 @@ class RunRecorder(BaseCallbackHandler):
             # The tool steers the graph, so a replay has to run its code.
             self.recorded.part_of_graph.append(call.tool)
         else:
-            self._add(call.model_copy(update={"result": _kept(AnyResultSerializer(Any), output)}))
+            self._add(call.model_copy(update={"result": recorded_result(AnyResultSerializer(Any), output)}))
 
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -563,7 +563,7 @@ def never_failing() -> Generator[None]:
         logging.getLogger("countermand").warning("a part of a run was not recorded: %s", masked_for_log(repr(error)))
 
 
-def _kept(results: AnyResultSerializer, value: object) -> JsonObject:
+def recorded_result(results: AnyResultSerializer, value: object) -> JsonObject:
     """A result as masked JSON, together with the exact form that restores its Python types, if that has no secret."""
     whole: dict[str, Any] = results.record(value).model_dump(mode="json")
     exact = whole.pop(EXACT_VALUE, None)

@@ -1,12 +1,11 @@
 """A bundle: a conversation in one readable file, with what each message has made the model and the tools do."""
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal, Self, cast
+from typing import Annotated, Literal, Self, TypeVar, cast
 
 from langchain_core.messages import ToolMessage
-from pydantic import Field, JsonValue
+from pydantic import AfterValidator, Field, JsonValue
 
 from countermand._files import reading_file
 from countermand.agents.langgraph.transaction.run_recorder import (
@@ -27,6 +26,8 @@ from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, Js
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.tools.adapters.result_serialization import UntypedResult
 
+T = TypeVar("T")
+
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
     "Card numbers, keys of known formats, and secrets under their usual names are masked. Personal data is not."
@@ -44,6 +45,40 @@ class BundleInvalid(CountermandError):
     """A file is not a bundle that can be run; the message names the file and the reason, in one line."""
 
 
+def _check_value(value: T) -> T:
+    """Reject what a saga would refuse: a value that JSON can't carry exactly, or that is nested too deeply."""
+    if why := violation(cast("JsonValue", value)):
+        raise ValueError(why)
+    return value
+
+
+def _check_response(call: RecordedModelCall) -> RecordedModelCall:
+    if call.error is None:
+        try:
+            response = GeneratedValueMap().apply_to_response(cast("JsonObject", call.answer))
+        except (ValueError, TypeError, LookupError, AttributeError):
+            raise ValueError("neither an answer of a model nor an error") from None
+        _check_value(response.usage_metadata)
+    return call
+
+
+def _check_result(call: RecordedToolCall) -> RecordedToolCall:
+    try:
+        if call.message is not None:
+            ToolMessage.model_validate(call.message | {"tool_call_id": ""})
+        elif call.error is None:
+            load(UntypedResult, call.result or {})
+    except (ValueError, TypeError, LookupError):
+        raise ValueError("neither a result of a tool nor an error") from None
+    return call
+
+
+def _check_lookup(lookup: "BundledLookup") -> "BundledLookup":
+    if (lookup.kind, lookup.price, lookup.error) == ("price", None, None):
+        raise ValueError("neither a price nor an error")
+    return lookup
+
+
 class BundledStep(FrozenModel):
     """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``.
 
@@ -52,10 +87,10 @@ class BundledStep(FrozenModel):
     """
 
     tool: str
-    args: JsonObject
+    args: Annotated[JsonObject, AfterValidator(_check_value)]
     outcome: CallOutcome
     undo: Undo
-    result: JsonObject | None = None
+    result: Annotated[JsonObject | None, AfterValidator(_check_value)] = None
     message: str = ""
     is_reversible: bool = False
 
@@ -116,7 +151,7 @@ class BundledSaga(FrozenModel):
     cause: CauseKind | None = None
     message: str = ""
     steps: tuple[BundledStep, ...] = ()
-    lookups: tuple[BundledLookup, ...] = ()
+    lookups: tuple[Annotated[BundledLookup, AfterValidator(_check_lookup)], ...] = ()
 
 
 class BundledAnswer(FrozenModel):
@@ -153,8 +188,8 @@ class BundledMessage(FrozenModel):
     context: JsonValue = None
     continuations: int = Field(default=0, ge=0, le=10_000)
     approvals: tuple[BundledAnswer, ...] = ()
-    model_calls: tuple[RecordedModelCall, ...] = ()
-    tool_calls: tuple[RecordedToolCall, ...] = ()
+    model_calls: tuple[Annotated[RecordedModelCall, AfterValidator(_check_response)], ...] = ()
+    tool_calls: tuple[Annotated[RecordedToolCall, AfterValidator(_check_result)], ...] = ()
     questions: tuple[JsonValue, ...] = ()
     reply: JsonValue = None
     error: str = ""
@@ -207,11 +242,20 @@ class ReplayBundle(FrozenModel):
         return [step for message in self.messages for step in message.steps]
 
     @property
+    def model_calls(self) -> list[RecordedModelCall]:
+        """The model calls of all messages."""
+        return [call for message in self.messages for call in message.model_calls]
+
+    @property
+    def tools_in_graph(self) -> set[str]:
+        """The tools with a recorded result. Only their steps have that of a worker's, queued or pending call."""
+        return {call.tool for message in self.messages for call in message.tool_calls}
+
+    @property
     def tools(self) -> set[str]:
         """The names of the tools that were called."""
-        names = {call.tool for message in self.messages for call in message.tool_calls}
-        names.update(call.tool for saga in self.sagas for call in (*saga.steps, *saga.lookups))
-        return names.union(self.part_of_graph)
+        names = {call.tool for saga in self.sagas for call in (*saga.steps, *saga.lookups)}
+        return names.union(self.tools_in_graph, self.part_of_graph)
 
     def save(self, path: Path) -> None:
         """Write the bundle as indented JSON. Raises ``ExtraMissing`` without the extra ``secrets``."""
@@ -267,8 +311,8 @@ def load_bundle(path: Path) -> ReplayBundle:
     with reading_file(name, _invalid):
         bundle = ReplayBundle.model_validate_json(path.read_text("utf-8"))
     for index, message in enumerate(bundle.messages):
-        if problem := next(_problems(message), None):
-            raise _invalid(f"{name}: messages.{index}.{problem}")
+        if message.input is None and not message.answers:
+            raise _invalid(f"{name}: messages.{index}: neither an input nor an answer")
     return bundle
 
 
@@ -276,47 +320,3 @@ def _invalid(problem: str) -> BundleInvalid:
     return BundleInvalid(
         f"{as_one_line(problem)}. 'countermand replay record' writes a bundle, and those of 0.5 must be recorded again"
     )
-
-
-def _problems(message: BundledMessage) -> Iterator[str]:
-    """Yield what a recording can't contain, although its schema allows it. Each text begins with the field."""
-    if message.input is None and not message.answers:
-        yield "input: neither an input nor an answer"
-    for index, step in enumerate(message.steps):
-        # A saga refuses values that JSON can't carry exactly, such as huge integers, and values nested too deeply.
-        why = violation(step.args) or violation(step.result)
-        if why:
-            yield f"steps.{index}: {why}"
-    for index, lookup in enumerate(lookup for saga in message.sagas for lookup in saga.lookups):
-        if lookup.kind == "price" and lookup.price is None and lookup.error is None:
-            yield f"lookups.{index}: neither a price nor an error"
-    for index, model_call in enumerate(message.model_calls):
-        if not _has_valid_response(model_call):
-            yield f"model_calls.{index}: neither an answer of a model nor an error"
-    for index, tool_call in enumerate(message.tool_calls):
-        if not _has_valid_result(tool_call):
-            yield f"tool_calls.{index}: neither a result of a tool nor an error"
-
-
-def _has_valid_response(call: RecordedModelCall) -> bool:
-    """Whether a replay could build a response or an error from a recorded model call."""
-    if call.answer is None:
-        return call.error is not None
-    try:
-        GeneratedValueMap().apply_to_response(call.answer)
-    except (ValueError, TypeError, LookupError, AttributeError):
-        return False
-    # The usage reaches the saga, whose audit log takes only numbers that JSON carries exactly.
-    return violation(call.answer.get("usage_metadata")) is None
-
-
-def _has_valid_result(call: RecordedToolCall) -> bool:
-    """Whether a replay could turn a recorded tool call into a result or an error. This tries to build the result."""
-    try:
-        if call.message is not None:
-            ToolMessage.model_validate(call.message | {"tool_call_id": ""})
-        elif call.error is None:
-            load(UntypedResult, call.result or {})
-    except (ValueError, TypeError, LookupError):
-        return False
-    return True

@@ -92,9 +92,7 @@ class MessageComparison:
 
     @cached_property
     def _outside_graph(self) -> set[str]:
-        """The tools whose results only their steps have: those of workers and of the outbox, and pending ones."""
-        in_graph = {call.tool for message in self.bundle.messages for call in message.tool_calls}
-        return {step.tool for step in self.bundle.steps} - in_graph
+        return {step.tool for step in self.bundle.steps} - self.bundle.tools_in_graph
 
     def _calls(self, then: Sequence[_Call], now: Sequence[_Call]) -> Iterator[Finding]:
         """Compare calls and real results. A paused node repeats its reads, so only ``_steps`` counts calls."""
@@ -165,11 +163,10 @@ class MessageComparison:
         return diff_of(lines_of(self.player.replacements.apply(recorded)), lines_of(current))
 
 
-def changed_prompts(then: Sequence[BundledMessage], now: Sequence[BundledMessage]) -> Iterator[str]:
+def changed_prompts(then: ReplayBundle, now: ReplayBundle) -> Iterator[str]:
     """Warn about nodes whose system prompt has changed, since the recorded responses can't show the effect."""
-    recorded = {call.instructions for message in then for call in message.model_calls}
-    calls = [call for message in now for call in message.model_calls]
-    for node in dict.fromkeys(call.node for call in calls if recorded.isdisjoint({"", call.instructions})):
+    recorded = {call.instructions for call in then.model_calls}
+    for node in dict.fromkeys(call.node for call in now.model_calls if recorded.isdisjoint({"", call.instructions})):
         yield f"Not tested: the system prompt of the node {node!r} has changed. --record-again asks the real model."
 
 

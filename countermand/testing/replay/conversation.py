@@ -150,7 +150,7 @@ class UnattendedConversation:
         return next(iter(same + similar), None)
 
     def _questions_of(self, thread: StateSnapshot) -> dict[str, RecordedQuestion]:
-        runs = [run for of_message in self._player.runs for run in of_message]
+        runs = self._player.all_runs
         return {each.id: question for each in thread.interrupts if (question := find_question(each.id, runs))}
 
     def _decisions_on(self, questions: dict[str, RecordedQuestion]) -> JsonObject:

@@ -41,6 +41,7 @@ from countermand.testing.replay.findings import (
     findings_of_fault,
     findings_of_residuals,
     findings_of_state,
+    tools_without_change,
 )
 from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
 from countermand.testing.replay.player import RealTools, ToolResultPlayer, undeclared_tools_in
@@ -74,15 +75,15 @@ class ReplayRun:
     """One run, and what its latest conversation has done.
 
     Attributes:
-        messages: The conversation as a bundle would have it.
+        actual: The conversation as a bundle.
         undeclared: The tools that have run outside the saga, and are not listed as reads.
     """
 
     observed: ObservedRun
     player: ToolResultPlayer
     is_plain: bool
+    actual: ReplayBundle
     sent: list[SentMessage] = field(default_factory=list[SentMessage])
-    messages: list[BundledMessage] = field(default_factory=list[BundledMessage])
     undeclared: set[str] = field(default_factory=set[str])
 
     @property
@@ -93,8 +94,9 @@ class ReplayRun:
     @property
     def real_writes(self) -> list[ObservedWrite]:
         """The calls with an effect that have really run, and succeeded."""
-        made = [write for write in self.injector.writes if write.result is not None]
-        return [write for write in made if self.player.real.includes(write.tool.name)]
+        return [
+            write for write in self.injector.writes if write.was_accepted and self.player.real.includes(write.tool.name)
+        ]
 
 
 @dataclass
@@ -145,7 +147,7 @@ class ReplayDriver:
             name=name,
             fault=point.fault,
             finding=next(iter(findings), None),
-            sagas=tuple(saga for message in run.messages for saga in message.sagas),
+            sagas=tuple(run.actual.sagas),
             notes=tuple(self._untested(run)),
         )
         return report, run
@@ -166,7 +168,7 @@ class ReplayDriver:
         await result_of(self.options.stage)
         with player.stubbing_tools([*self.options.tools, *undeclared_tools_in(self.graph)]):
             async with isolated_client(self.sagas, injector, providers) as client:
-                run = ReplayRun(ObservedRun(client, injector, await injector.state()), player, is_plain)
+                run = ReplayRun(ObservedRun(client, injector, await injector.state()), player, is_plain, self.bundle)
                 await run.observed.require_steady_state()
                 # Not ``finally``: a test that is cancelled or interrupted makes no further calls.
                 try:
@@ -201,10 +203,13 @@ class ReplayDriver:
                 break
 
         messages = await bundle_messages(observed.client, [runs or [RecordedRun()] for runs in player.runs])
-        run.messages = [
+        with_changes = tuple(
             message.model_copy(update={"state_changes": sent.state_changes})
             for message, sent in zip(messages, run.sent, strict=True)
-        ]
+        )
+        run.actual = self.bundle.model_copy(
+            update={"messages": with_changes, "part_of_graph": parts_of_graph(player.all_runs)}
+        )
         for transaction in conversation.transactions if conversation else ():
             run.undeclared.update(transaction.call_log.undeclared)
         await observed.wait_for_sagas(cancel_open=True)
@@ -221,7 +226,7 @@ class ReplayDriver:
     def _bundle_of(self, run: ReplayRun) -> ReplayBundle:
         """The bundle with what a run has done, and still with the user's part of each message."""
         messages: list[BundledMessage] = []
-        for old, new, sent in zip(self.bundle.messages, run.messages, run.sent, strict=True):
+        for old, new, sent in zip(self.bundle.messages, run.actual.messages, run.sent, strict=True):
             kept: dict[str, object] = {"configurable": old.configurable, "context": old.context}
             kept["input"] = run.player.replacements.apply(old.input)
             kept["answers"] = new.answers or old.answers
@@ -229,12 +234,11 @@ class ReplayDriver:
                 # These never reach a file, and real tools may need the secrets in them.
                 kept |= {"answers": old.answers, "model_calls": tuple(sent.responses)}
             messages.append(new.model_copy(update=kept))
-        part_of_graph = parts_of_graph([each for runs in run.player.runs for each in runs])
-        return self.bundle.model_copy(update={"messages": tuple(messages), "part_of_graph": part_of_graph})
+        return run.actual.model_copy(update={"messages": tuple(messages)})
 
     def differences(self, run: ReplayRun) -> Iterator[Finding]:
         """Yield the differences between a run's conversation and the bundle."""
-        for index, (then, now) in enumerate(zip(self.bundle.messages, run.messages, strict=True)):
+        for index, (then, now) in enumerate(zip(self.bundle.messages, run.actual.messages, strict=True)):
             comparison = MessageComparison(self.bundle, then, now, run.player)
             has_last_saga = bool(then.sagas) and then.sagas[-1] is self.bundle.sagas[-1]
             if has_last_saga and self.options.ending not in {None, then.sagas[-1].state}:
@@ -251,9 +255,10 @@ class ReplayDriver:
     def _located(self, run: ReplayRun, index: int, finding: Finding) -> Finding:
         """Add the message to a finding, and what that message has raised."""
         message = f"message {index + 1}: {self.bundle.messages[index].title}"
-        if (error := run.sent[index].error) and run.injector.target is None:
+        error = None if run.injector.target else run.sent[index].error
+        if error:
             message += masked(f", which raises {type(error).__name__}: {as_one_line(error)}")
-        return finding.model_copy(update={"message": message})
+        return finding.model_copy(update={"message": message, "error": error})
 
     def _unstubbed_calls(self, run: ReplayRun, *, asks_model: bool) -> Iterator[Finding]:
         if run.player.unreachable:
@@ -261,7 +266,7 @@ class ReplayDriver:
                 problem=f"{run.player.unreachable} was not called: it is undeclared, and not in a ToolNode",
                 advice="To stub it, pass it in tools=[...]. To let it run, add '!' and its name to recorded=.",
             )
-        for message, sent in zip(run.messages, run.sent, strict=True):
+        for message, sent in zip(run.actual.messages, run.sent, strict=True):
             if len(message.model_calls) > sent.stubbed and not asks_model:
                 yield Finding(
                     problem="a model that a node creates has bypassed the bundle",
@@ -269,7 +274,7 @@ class ReplayDriver:
                 )
 
     def _wrong_ending(self, run: ReplayRun) -> Iterator[Finding]:
-        ending = [saga.state for message in run.messages for saga in message.sagas][-1:]
+        ending = [saga.state for saga in run.actual.sagas[-1:]]
         if self.options.ending and ending != [self.options.ending]:
             finding = Finding(problem="the last saga has another ending", diff=diff_of([self.options.ending], ending))
             yield self._located(run, len(run.sent) - 1, finding)
@@ -307,10 +312,9 @@ class ReplayDriver:
             yield f"Not tested: the code and the undos of {', '.join(recorded)}, since the bundle answers for them."
         if run.injector.point != NO_FAULT:
             return
-        shown = {write.tool.name for write in run.real_writes if write.changed}
-        if unseen := sorted({write.tool.name for write in run.real_writes} - shown):
+        if unseen := sorted(tools_without_change(run.real_writes)):
             yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
-        yield from changed_prompts(self.bundle.messages, run.messages)
+        yield from changed_prompts(self.bundle, run.actual)
 
 
 @contextmanager
@@ -331,7 +335,7 @@ def open_driver(
 @contextmanager
 def placeholder_keys(bundle: ReplayBundle) -> Generator[None]:
     """Set missing API key variables to a placeholder: a model's client needs a key, even if it sends no request."""
-    providers = {call.provider for message in bundle.messages for call in message.model_calls}
+    providers = {call.provider for call in bundle.model_calls}
     names: set[str] = set()
     for provider in providers:
         # The provider ``google_genai`` reads GOOGLE_API_KEY.

@@ -33,12 +33,18 @@ _ADVICE_BY_FAULT = {
 """What is wrong with an undo that works without this fault."""
 
 
+def tools_without_change(writes: Sequence[ObservedWrite]) -> set[str]:
+    """The tools that have returned a result, although none of their calls has changed the state."""
+    shown = {write.tool.name for write in writes if write.changed}
+    return {write.tool.name for write in writes if write.result is not None} - shown
+
+
 async def findings_of_calls(injector: FaultInjector, writes: Sequence[ObservedWrite]) -> list[Finding]:
     """Check that the state, the reads and the probes show the effects of these successful writes."""
-    shown = {write.tool.name for write in writes if write.changed}
+    unseen = tools_without_change(writes)
     findings: list[Finding] = []
     for write in writes:
-        if write.tool.name not in shown and not write.is_irreversible:
+        if write.tool.name in unseen and not write.is_irreversible:
             problem = f"{write.description} has reported success, and the providers' state has not changed"
             advice = "Check that the tool saves its change. If it does, pass a state= that shows it."
         elif write.has_lagging_read:
@@ -56,6 +62,12 @@ async def findings_of_calls(injector: FaultInjector, writes: Sequence[ObservedWr
 def findings_of_fault(injector: FaultInjector) -> Iterator[Finding]:
     """Yield what the injector has noticed itself."""
     tool = injector.point.tool
+    may_be_refused = injector.point.fault in {InjectedFault.REFUSAL, InjectedFault.LATE_REQUEST}
+    if injector.target and not (injector.target.was_accepted or may_be_refused):
+        yield Finding(
+            problem=f"{injector.target.description} has failed by itself, so the fault has tested nothing",
+            advice="Repair the run without a fault first, and reset your providers before each run.",
+        )
     if injector.doubled:
         yield Finding(
             problem=f"a repeated request of {tool} has its effect twice",

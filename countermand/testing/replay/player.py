@@ -33,6 +33,8 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedToolCall,
     RunRecorder,
     for_recording,
+    never_failing,
+    recorded_result,
     results_of,
 )
 from countermand.saga.model.errors import ToolError, ToolRefused
@@ -125,6 +127,11 @@ class ToolResultPlayer(RunRecorder):
     def has_parallel_writes(self) -> bool:
         """Whether the new run has made compensable calls in parallel, so that their order is a matter of chance."""
         return any(_are_parallel(*pair) for pair in combinations(self._positions_of_writes, 2))
+
+    @property
+    def all_runs(self) -> list[RecordedRun]:
+        """The runs of all messages so far."""
+        return [run for of_message in self.runs for run in of_message]
 
     def restart(self, replacements: GeneratedValueMap) -> None:
         """Begin a conversation."""
@@ -228,9 +235,8 @@ class ToolResultPlayer(RunRecorder):
         self.attempts[key] = ObservedAttempt(invocation, returned[0])
 
         if is_real and (recorded := self._take(name, args)):
-            # A parallel call may have been recorded since.
-            own = [call for call in self.recorded.tool_calls if (call.tool, call.args) == (name, args)]
-            self.replacements.learn(recorded.result, own[-1].result if own else None, name)
+            with never_failing():
+                self.replacements.learn(recorded.result, recorded_result(results_of(invocation), returned[0]), name)
 
     def _result_of(self, tool: str, args: JsonValue) -> JsonObject:
         """Return the recorded result of a declared tool's call, or raise its recorded error."""
@@ -340,8 +346,9 @@ class ToolResultPlayer(RunRecorder):
 
     def _fail(self, tool: str, args: JsonValue) -> NoReturn:
         """Raise ``CallNotRecorded``. The call is recorded for the comparison, since the graph may catch that."""
-        self.recorded.tool_calls.append(RecordedToolCall(tool=tool, args=args))
-        raise CallNotRecorded(f"this call of {tool} is not recorded")
+        error = CallNotRecorded(f"this call of {tool} is not recorded")
+        self._add(RecordedToolCall(tool=tool, args=args), error=error)
+        raise error
 
 
 def undeclared_tools_in(graph: AnyGraph | None) -> list[BaseTool]:

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Sequence
 from difflib import unified_diff
 
-from pydantic import JsonValue
+from pydantic import Field, InstanceOf, JsonValue
 from typing_extensions import override
 
 from countermand.saga.model.types import FrozenModel
@@ -21,12 +21,14 @@ class Finding(FrozenModel):
         problem: What is wrong, and with which call.
         diff: The expected values, after ``-``, and the actual ones, after ``+``.
         advice: What to repair or to declare.
+        error: What the graph has raised, for its traceback.
     """
 
     message: str = ""
     problem: str
     diff: tuple[str, ...] = ()
     advice: str = ""
+    error: InstanceOf[Exception] | None = Field(default=None, exclude=True, repr=False)
 
     @override
     def __str__(self) -> str:
@@ -43,6 +45,7 @@ class RunReport(FrozenModel):
         finding: Its first problem; None if it has passed.
         sagas: Its sagas, as they were when the conversation ended.
         notes: What it could not test, and differences that fail no test.
+        is_skipped: Whether it could test nothing, for the reason in its notes.
     """
 
     name: str
@@ -50,12 +53,21 @@ class RunReport(FrozenModel):
     finding: Finding | None = None
     sagas: tuple[BundledSaga, ...] = ()
     notes: tuple[str, ...] = ()
+    is_skipped: bool = False
+
+    @property
+    def verdict(self) -> str:
+        """``failed``, ``skipped`` or ``passed``."""
+        if self.finding:
+            return "failed"
+        return "skipped" if self.is_skipped else "passed"
 
     @override
     def __str__(self) -> str:
         details = [str(self.finding), *self.notes] if self.finding else self.notes
-        verdict = "FAILED" if self.finding else "PASSED"
-        return "\n".join([f"{verdict} {self.name}", *(textwrap.indent(detail, "    ") for detail in details)])
+        return "\n".join(
+            [f"{self.verdict.upper()} {self.name}", *(textwrap.indent(detail, "    ") for detail in details)]
+        )
 
 
 class CheckReport(FrozenModel):
@@ -71,8 +83,8 @@ class CheckReport(FrozenModel):
     @property
     def summary(self) -> str:
         """Such as ``2 failed, 7 passed``."""
-        failed = sum(bool(run.finding) for run in self.runs)
-        return f"{failed} failed, {len(self.runs) - failed} passed"
+        verdicts = [run.verdict for run in self.runs]
+        return f"{verdicts.count('failed')} failed, {verdicts.count('passed')} passed"
 
     @override
     def __str__(self) -> str:

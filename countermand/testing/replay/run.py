@@ -70,7 +70,7 @@ def replay_bundle(
     )
     report = blocking(run_bundle)(graph, path, options, fault=fault, record=record)
     if report.finding:
-        raise AssertionError(f"{path.name}: {report.finding}")
+        raise AssertionError(f"{path.name}: {report.finding}") from report.finding.error
     return report
 
 
@@ -99,7 +99,7 @@ async def run_bundle(
     if record:
         driver.bundle.save(path)
         note = f"Recorded {path.name} again: review its diff."
-    elif lacks_state and run.messages[-1].state_changes is not None:
+    elif lacks_state and run.actual.messages[-1].state_changes is not None:
         _with_state_changes(bundle, run).save(path)
         note = f"Added the changes of the providers' state to {path.name}: review its state_changes, and commit it."
     else:
@@ -108,6 +108,6 @@ async def run_bundle(
 
 
 def _with_state_changes(bundle: ReplayBundle, run: ReplayRun) -> ReplayBundle:
-    pairs = zip(bundle.messages, run.messages, strict=True)
+    pairs = zip(bundle.messages, run.actual.messages, strict=True)
     messages = tuple(old.model_copy(update={"state_changes": new.state_changes}) for old, new in pairs)
     return bundle.model_copy(update={"messages": messages})

@@ -504,7 +504,7 @@ def test_a_rollback_that_the_plain_graph_would_not_make_is_named_first() -> None
     ("after_booking", "note"),
     [
         ("asks", "book(item='flight') is called once more"),
-        ("reads the provider", "Not tested: the graph depends on more"),
+        ("reads the provider", "SKIPPED plain and wrapped\n    The graph depends on more"),
     ],
 )
 def test_only_a_difference_that_wrapping_makes_is_named(after_booking: str, note: str) -> None:
@@ -522,6 +522,17 @@ def test_only_a_difference_that_wrapping_makes_is_named(after_booking: str, note
 
     assert note in str(report.runs[0])
     assert agency.rows == {}
+
+
+def test_a_fault_at_a_call_that_fails_by_itself_does_not_pass() -> None:
+    agency = Agency()
+
+    def is_second_booking(call: Call[int]) -> bool:
+        return call.result > 41
+
+    report = report_of(agency, [booking(agency, refusals=[is_second_booking])], faults=[InjectedFault.ROLLBACK])
+
+    assert "the fault has tested nothing" in str(report.runs[-1].finding)
 
 
 def check_tracker(

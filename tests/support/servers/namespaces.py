@@ -10,7 +10,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
+from countermand.saga.recovery.namespace import TEST_NAMESPACE
 from countermand.testing.servers import until
 from tests.support.plans import PlansPlugin
 

@@ -27,8 +27,7 @@ from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActiv
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
-from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.saga.recovery.namespace_database import TEST_NAMESPACE
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, TEST_NAMESPACE
 from tests.support.temporal.activities import ScheduledActivity
 from tests.support.temporal.history import WorkflowTask
 from tests.support.temporal.workers import PolledActivity, TaskFailed, TaskQueues

@@ -38,10 +38,10 @@ MALFORMED = {
     "wrong shape": (bundle_with(steps=7), "steps: Input should be"),
     "no inputs": (bundle_with(input=None), "neither an input nor an answer"),
     "of 0.5": ('{"saga": "trip", "state": "committed"}', "must be recorded again"),
-    "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0: "),
+    "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0.result: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
     "huge price": (bundle_with(lookups=[PRICE | {"price": {"amount": 10**30, "currency": "eur"}}]), "lookups.0.price"),
-    "no price": (bundle_with(lookups=[PRICE]), "lookups.0: neither a price"),
+    "no price": (bundle_with(lookups=[PRICE]), "neither a price"),
     "huge usage": (
         answering({"usage_metadata": {"input_tokens": 10**30, "output_tokens": 1, "total_tokens": 1}}),
         "messages.0.model_calls.0",
