@@ -11,8 +11,10 @@ The audit log is append-only. It stores arguments and results as salted digests,
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from sqlalchemy import Connection, select
 from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
@@ -25,6 +27,7 @@ from countermand.agents.langgraph.transaction.run_recorder import recordings_of
 from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
+from countermand.saga.audit.database import ReceiptRow
 from countermand.saga.audit.log import SaltStore
 from countermand.saga.history.owners import SESSION_TYPE
 from countermand.saga.history.runs import describe_workflow
@@ -41,6 +44,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, BATCH_TYPE, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import FrozenModel, Principal
+from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.saga_reader import read_recorded_saga
 
@@ -64,11 +68,17 @@ class ErasureRefused(CountermandError):
 
 
 class ErasureReport(FrozenModel):
-    """What was erased."""
+    """What was erased.
+
+    Attributes:
+        salts_not_found: The logged sagas whose salts were not in the database of salts. If they were not deleted
+            earlier, a worker has kept them elsewhere.
+    """
 
     conversations: int
     batches: int
     sagas: int
+    salts_not_found: tuple[str, ...] = ()
 
 
 async def forget(
@@ -109,6 +119,7 @@ async def forget(
     await _erase_from_redis(redis, tenant, sessions)
     recordings = await asyncio.to_thread(recordings_of, owner, threads)
     messages = await asyncio.to_thread(messages_of, owner, threads)
+    logged = await database_of(client).read(partial(_logged_sagas, sagas))
     # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)
     await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
@@ -124,7 +135,12 @@ async def forget(
     # Some ids in ``sagas`` were only derived from the numbers of turns. Count the sagas of which there was a trace.
     had_workflow = sagas & {run.id for run in ended if run.workflow_type not in _NOT_SAGAS}
     erased = had_salt | recorded | had_workflow
-    return ErasureReport(conversations=len(sessions), batches=batches, sagas=len(erased))
+    return ErasureReport(
+        conversations=len(sessions),
+        batches=batches,
+        sagas=len(erased),
+        salts_not_found=tuple(sorted(logged - had_salt)),
+    )
 
 
 async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
@@ -161,6 +177,11 @@ async def _erase_from_redis(redis: RedisConnection, tenant: str, sessions: set[s
             await SessionFeed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
         raise ErasureRefused("Redis is unavailable: run the command again when it is back") from error
+
+
+def _logged_sagas(sagas: set[str], connection: Connection) -> set[str]:
+    """Return the sagas that have a receipt in the audit log. Each got a salt before that was written."""
+    return {saga for saga in sagas if connection.scalar(select(ReceiptRow.saga).filter_by(saga=saga).limit(1))}
 
 
 async def _delete_salts(salts: SaltStore, sagas: set[str]) -> set[str]:

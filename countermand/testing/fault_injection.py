@@ -116,6 +116,7 @@ class ObservedWrite:
     """A call with an effect, as observed in one run.
 
     Attributes:
+        message: Names the user's message that has caused it.
         earlier: The number of earlier writes of the same tool in this run.
         context: The activity's context variables, in which the tool's functions find their connections.
         was_accepted: Whether the tool has returned a result, or said that the call is pending.
@@ -129,6 +130,7 @@ class ObservedWrite:
     tool: ToolSpec
     call: StepContext
     args: JsonObject
+    message: str
     earlier: int
     context: contextvars.Context
     was_accepted: bool = False
@@ -204,6 +206,7 @@ class FaultInjector(ToolInterceptor):
         stop_model: Discards the model's remaining responses.
 
     Attributes:
+        message: Names the user's message that is being answered.
         state_before: The state before each saga's first write, by the saga's id.
         target: The write into which the fault was injected; None until then.
         doubled: What the second delivery of a repeated request has changed.
@@ -220,6 +223,7 @@ class FaultInjector(ToolInterceptor):
     ) -> None:
         super().__init__()
         self.point = point
+        self.message = ""
         self.writes: list[ObservedWrite] = []
         self.state_before: dict[str, ProviderState] = {}
         self.target: ObservedWrite | None = None
@@ -317,6 +321,7 @@ class FaultInjector(ToolInterceptor):
             tool=tool,
             call=step.call.model_copy(update={"snapshot": step.snapshot}),
             args=step.args,
+            message=self.message,
             earlier=sum(other.tool.name == tool.name for other in self.writes),
             context=contextvars.copy_context(),
         )
@@ -359,24 +364,23 @@ class FaultInjector(ToolInterceptor):
             await self._undo_before_call(write)
         if fault in _WITHOUT_RESPONSE:
             await self._deliver_and_drop_response(write, run)
-            self._stop_model_after(write)
-            # A retry could succeed, and then no undo would be tested. An irreversible call has no undo to test.
+            await self._roll_back_after(write)
             raise failure(_INJECTED, final=not write.is_irreversible)
 
         output = await self._deliver_with_extra_request(write, run)
-        self._stop_model_after(write)
         if fault is InjectedFault.KILL:
             self._simulate_kill(write.call.saga_id)
-        if not write.is_irreversible:
-            # The call has succeeded, so only a cancel makes the saga run its undos.
-            await _cancel_saga_of(write)
+        await self._roll_back_after(write)
         return output
 
-    def _stop_model_after(self, write: ObservedWrite) -> None:
-        """End the conversation once the call has been made; until then, its tool may ask a model itself."""
-        # After an irreversible effect a saga only goes forward, so its conversation has to continue.
+    async def _roll_back_after(self, write: ObservedWrite) -> None:
+        """End the conversation and cancel its saga, which would otherwise recover, and test no undo.
+
+        After an irreversible effect a saga only goes forward, so its conversation continues.
+        """
         if not write.is_irreversible:
             self._stop_model()
+            await _cancel_saga_of(write)
 
     def _is_due_at(self, write: ObservedWrite) -> bool:
         """Whether this write gets the fault now. The fault is injected once, so a retry of the target gets none."""
@@ -478,8 +482,8 @@ class FaultInjector(ToolInterceptor):
 
         # After an unanswered call, the saga rechecks the undo periodically in case the request arrives late.
         is_recheck = step.check is not None
-        if write is self.target and self._early_undo and not is_recheck:
-            # The first undo has already run, before its call. Only a recheck may really run, and find the call.
+        if write is self.target and self._early_undo and step.result is None and not is_recheck:
+            # The first undo has already run, before its call. Only a recheck or a resend may still find the call.
             if error := self._early_undo.exception():
                 raise failure(getattr(error, "message", repr(error)))
             return self._early_undo.result()

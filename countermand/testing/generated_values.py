@@ -11,6 +11,7 @@ results differ. Results have no schema here, so a value is judged by its form an
 import json
 import re
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from langchain_core.messages import AIMessage
@@ -18,8 +19,10 @@ from pydantic import JsonValue
 
 from countermand.saga.model.types import JsonObject
 
-_TOKEN = re.compile(r"""([^\s"'`\\,;()\[\]{}<>#=*?&!:][^\s"'`\\,;()\[\]{}<>#=*?&!]*(?<![.:]))""")
-"""A word, a number or an id. It may contain dots and colons, as a time does, but does not end with one.
+_TOKEN = re.compile(
+    r"""((?:\d{4}-\d\d-\d\d (?=\d\d:))?[^\s"'`\\,;()\[\]{}<>#=*?&!:][^\s"'`\\,;()\[\]{}<>#=*?&!]*(?<![.:]))"""
+)
+"""A word, a number, an id, or a date with its time. It may contain dots and colons, but does not end with one.
 
 ``split`` returns separators and tokens in turn: ``"id: 41"`` becomes ``["", "id", ": ", "41", ""]``.
 """
@@ -31,6 +34,12 @@ _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 """A word within a name in snake case or camel case."""
 
 _JSON_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?")
+_DATE_OR_TIME = re.compile(
+    r"(\d{1,4}([-/.])\d\d?\2\d{1,4}[T ]?)?(\d\d?:\d\d(:00(\.0+)?)?)?(Z|[+-]\d\d:?\d\d|[AaPp][Mm])?"
+)
+"""A date, or a time in whole minutes. Unlike a timestamp, that is something which people choose."""
+
+_PLAIN_WORDS = re.compile(r"[A-Z]?[a-z_]+")
 _MONEY = re.compile(r"[$€£¥].*|-?\d{1,8}\.\d\d")
 
 
@@ -48,6 +57,8 @@ _FACTS = _words(
 
 _GENERATED = _words("at created date expires id ids ref reference slug time timestamp token updated uuid")
 """Words that mark an adjacent value as one that a provider generates."""
+
+_FROM_CLOCK = _words("created expires modified timestamp updated")
 
 _CODES = _words("code confirmation key locator no number pnr")
 """Words that may label either a generated code or a plain word, as in ``"code": "declined"``."""
@@ -291,6 +302,12 @@ def _words_of(names: str) -> frozenset[str]:
 def _is_generated(token: _ValueToken, new_value: str) -> bool:
     """Guess whether a token that has changed is a generated value, such as an id, and not a real change of a result."""
     both = (token.text, new_value)
+    if all(map(_DATE_OR_TIME.fullmatch, both)):
+        now = datetime.now(UTC)
+        return bool(token.words & _FROM_CLOCK) or new_value in {str(now.date()), str(now.astimezone().date())}
+    # A random id may lack digits by chance, but it keeps its length.
+    if any(map(_PLAIN_WORDS.fullmatch, both)) and len(token.text) != len(new_value):
+        return False
     is_named_as_generated = bool(token.words & _GENERATED)
     if token.words & _FACTS and not is_named_as_generated:
         return False
@@ -300,9 +317,8 @@ def _is_generated(token: _ValueToken, new_value: str) -> bool:
         # Nothing says what this number is, so it may be an id from a counter. That may go from 9 to 10 between two
         # runs, but not from 120 to 12000.
         return abs(len(token.text) - len(new_value)) <= 1
-    if is_named_as_generated or any(character.isdigit() for character in token.text + new_value):
-        return True
-    return _is_random_code(token, new_value)
+    has_digit = any(map(str.isdigit, token.text + new_value))
+    return is_named_as_generated or has_digit or _is_random_code(token, new_value)
 
 
 def _is_random_code(token: _ValueToken, new_value: str) -> bool:

@@ -119,7 +119,8 @@ class RecordedResponseCache(BaseCache):
             self.lookup_count += 1
             recorded = self._take_best_match(current)
             for old, new in zip(recorded.after, current.after, strict=False):
-                self._replacements.learn(old.text, new.text, old.tool)
+                if old.tool == new.tool:
+                    self._replacements.learn(old.text, new.text, old.tool)
             if recorded.error is not None:
                 raise error_of(recorded.error)
             response = self._replacements.apply_to_response(recorded.answer or {})

@@ -58,11 +58,11 @@ PUBLIC = {
 
 UNEXPORTED = """
     ApprovalRequest CallOutcome CheckReport CompensableOptions Conversation DeclaredTool IrreversibleOptions
-    ExpectedOutcome FaultOutcome FaultTrial JobConfirmation JobPhase BatchLineResult LockWait ModelCost
+    ExpectedOutcome Finding RunReport JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict ProbeBaseline RawCall
     ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
-    SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
+    SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions
     RestorableOptions ServedGraph ToolError ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope
 """
 """The other classes in public signatures. Export one only if users have to write its name."""

@@ -349,6 +349,11 @@ async def forget(
             closing(open_checkpoints(settings)) as threads,
         ):
             erased = await erasure.forget(client, redis, salts, threads, user=account, tenant=tenant_id)
+    if erased.salts_not_found:
+        raise CommandError(
+            f"all else is erased, but the salts of {', '.join(erased.salts_not_found)} were not found: unless they "
+            "were deleted earlier, run 'countermand audit forget' for each, with the workers' COUNTERMAND_AUDIT_SALTS"
+        )
     if json_output:
         print_json(erased.model_dump(mode="json"))
     elif erased.conversations or erased.batches or erased.sagas:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated
 
 from cyclopts import App, Parameter
+from pydantic import JsonValue
 
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.application.client import Countermand
@@ -160,15 +161,16 @@ async def run(
 
     try:
         options = ReplayOptions(state=imported_function("--state", state), recorded=recorded or (), volatile=volatile)
-        report = await run_bundle(chosen, path, options, fault=fault, record=record_again)
+        report, actual = await run_bundle(chosen, path, options, fault=fault, record=record_again)
     except ReplayOptionInvalid as error:
         raise CommandError(str(error), USAGE) from error
 
     if json_output:
-        print_json({"passed": not report.finding, **report.model_dump(mode="json")})
+        sagas: JsonValue = [saga.model_dump(mode="json") for saga in actual.sagas]
+        print_json({"passed": not report.finding, **report.model_dump(mode="json"), "sagas": sagas})
     else:
         numbers = count(1)
-        for saga in report.sagas:
+        for saga in actual.sagas:
             lines = [f"{next(numbers)} {line_of(step)}" for step in saga.steps]
             stdout().print("\n".join([*lines, f"The saga ends as {saga.state}."]), soft_wrap=True)
         stdout().print(str(report), soft_wrap=True)

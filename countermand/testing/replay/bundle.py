@@ -205,7 +205,7 @@ class BundledMessage(FrozenModel):
     def title(self) -> str:
         """The beginning of what the user has sent, in one line."""
         match self.input:
-            case {"messages": [*_, {"content": sent}]} | {"messages": [*_, sent]}:
+            case {"messages": [*_, {"content": sent}]} | {"messages": [*_, sent] | {"content": sent} | sent}:
                 pass
             case _:
                 sent = self.answers[0].answer if self.answers else self.input

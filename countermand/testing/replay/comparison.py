@@ -78,7 +78,7 @@ class MessageComparison:
         is_same = self.player.replacements.is_same
         pairs = [(old, new) for old in expected for new in actual if is_same(old, new)]
         if any(all(each.question not in pair for pair in pairs) for each in message.approvals):
-            yield Finding(problem=problem, diff=self._diff(expected, actual))
+            yield Finding(problem=problem + self._unexpected_answer(), diff=self._diff(expected, actual))
 
     def _calls_of(self, message: BundledMessage) -> list[_Call]:
         return [*self._calls_in_graph(message), *(step for step in message.steps if step.tool in self._outside_graph)]
@@ -113,12 +113,16 @@ class MessageComparison:
 
     def _missing_call(self, old: _Call, unexpected: Sequence[_Call]) -> Finding:
         instead = min(unexpected, key=lambda new: new.tool != old.tool, default=None)
-        problem = f"{_title_of(old)} is not called"
-        # If the tool was removed or its arguments are invalid, only the model is told why.
-        answers = [read.text for call in self.now.model_calls for read in call.after if read.tool == old.tool]
-        if answers and instead is None:
-            problem += f"; the last that the model has read of {old.tool} is {as_one_line(answers[-1])!r}"
+        problem = f"{_title_of(old)} is not called{self._unexpected_answer()}"
         return Finding(problem=problem, diff=self._diff(_call_of(old), instead and _call_of(instead)))
+
+    def _unexpected_answer(self) -> str:
+        """Quote a new answer to a model's call. If a tool was removed, or a call is invalid, only that says so."""
+        recorded = {read.call: read.text for call in self.then.model_calls for read in call.after}
+        for read in chain.from_iterable(call.after for call in self.now.model_calls):
+            if read.call and not self.player.replacements.matches(recorded.get(read.call), read.text):
+                return f"; the model now reads {as_one_line(read.text)!r}"
+        return ""
 
     def _steps(self) -> Iterator[Finding]:
         """Compare the steps with their outcomes and undos, and then the endings. Parallel steps have no order."""
@@ -137,9 +141,9 @@ class MessageComparison:
         then = self.then
         now = self.now
         matches = self.player.replacements.matches
-        yield from _different("other nodes call a model", _nodes_of(then), _nodes_of(now), eq)
-        if then.error != now.error:
+        if now.error not in {then.error, CallNotRecorded.__name__}:
             yield Finding(problem="the graph's error differs", diff=diff_of(then.error.split(), now.error.split()))
+        yield from _different("the nodes that ask a model differ", _nodes_of(then), _nodes_of(now), eq)
         yield from _different("the graph stops at other interrupts", then.questions, now.questions, matches)
         if then.reply is not None and not matches(then.reply, now.reply):
             yield Finding(problem="the reply differs", diff=self._diff(then.reply, now.reply), advice=_VOLATILE)

@@ -147,7 +147,6 @@ class ReplayDriver:
             name=name,
             fault=point.fault,
             finding=next(iter(findings), None),
-            sagas=tuple(run.actual.sagas),
             notes=tuple(self._untested(run)),
         )
         return report, run
@@ -192,7 +191,8 @@ class ReplayDriver:
         conversation = self.graph and kind(self.graph, self.bundle, player, self.options.context, is_live=is_live)
 
         run.sent.clear()
-        for message in self.bundle.messages:
+        for index, message in enumerate(self.bundle.messages):
+            run.injector.message = self._title_of(index)
             player.begin_message(message)
             self.responses.load(None if asks_model else message.model_calls)
             error = await (conversation.send(message) if conversation else _call_function(message))
@@ -252,9 +252,12 @@ class ReplayDriver:
     def _how_to_repeat(self) -> str:
         return "A run differs from the first: reset the providers with stage=." if self.is_scripted else _RECORD_AGAIN
 
+    def _title_of(self, index: int) -> str:
+        return f"message {index + 1}: {self.bundle.messages[index].title}"
+
     def _located(self, run: ReplayRun, index: int, finding: Finding) -> Finding:
         """Add the message to a finding, and what that message has raised."""
-        message = f"message {index + 1}: {self.bundle.messages[index].title}"
+        message = self._title_of(index)
         error = None if run.injector.target else run.sent[index].error
         if error:
             message += masked(f", which raises {type(error).__name__}: {as_one_line(error)}")
@@ -298,9 +301,10 @@ class ReplayDriver:
                 findings += findings_of_residuals(observed)
                 findings += findings_of_state(observed, injector.state_before[last], await injector.state())
         findings += findings_of_residuals(observed)
-        if injector.target is not None:
-            findings = [self._located(run, len(run.sent) - 1, finding) for finding in findings]
 
+        if observed.needing_operator():
+            # A revocation would wait for the locks of that saga.
+            return findings
         await observed.revoke(observed.saga_ids)
         by_steps = {path for write in injector.writes for path in write.changed | write.undo_changed}
         return [*findings, *findings_of_state(observed, observed.before, await injector.state(), by_steps)]
@@ -312,6 +316,8 @@ class ReplayDriver:
             yield f"Not tested: the code and the undos of {', '.join(recorded)}, since the bundle answers for them."
         if run.injector.point != NO_FAULT:
             return
+        for write, _ in run.observed.needing_operator()[:1]:
+            yield f"Not cleaned up: {write.description} may remain in your test system."
         if unseen := sorted(tools_without_change(run.real_writes)):
             yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
         yield from changed_prompts(self.bundle, run.actual)

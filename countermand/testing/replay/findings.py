@@ -20,7 +20,7 @@ from countermand.testing.replay.player import ObservedAttempt
 from countermand.testing.replay.report import Finding, diff_of
 from countermand.tools.adapters.saga_tool import check_result
 
-_REPAIR_UNDO = "Repair its undo= or write=. An undo by key needs the call to send that key."
+_REPAIR_UNDO = "Repair its undo= or write=. If it rightly makes a row anew, leave that row's id out of the state."
 
 _ADVICE_BY_FAULT = {
     InjectedFault.LOST_RESPONSE: "Its undo or probe misses a call without a result: send the idempotency_key.",
@@ -52,10 +52,10 @@ async def findings_of_calls(injector: FaultInjector, writes: Sequence[ObservedWr
             advice = "Read without a cache or a replica, and return every field."
         elif await injector.probe_misses(write):
             problem = f"the probe of {write.description} misses its effect, so a lost response would double it"
-            advice = "Repair its probe=."
+            advice = "Repair its probe=, or let the call send the key or the values that the probe looks for."
         else:
             continue
-        findings.append(Finding(problem=problem, advice=advice))
+        findings.append(Finding(message=write.message, problem=problem, advice=advice))
     return findings
 
 
@@ -87,7 +87,11 @@ def findings_of_residuals(run: ObservedRun) -> Iterator[Finding]:
     """Yield a finding for each effect that a saga has left to a person, the newest first."""
     for write, residual in run.needing_operator():
         problem = f"{write.description} is left to a person: {residual.message}"
-        yield Finding(problem=problem, advice=_advice_for_residual(write, residual, run.injector))
+        if (cause := run.reports[write.call.saga_id].cause) and run.injector.target is None:
+            problem += f"\nIts saga has ended because: {cause.message}"
+        yield Finding(
+            message=write.message, problem=problem, advice=_advice_for_residual(write, residual, run.injector)
+        )
 
 
 def _advice_for_residual(write: ObservedWrite, residual: Residual, injector: FaultInjector) -> str:
@@ -122,7 +126,9 @@ def findings_of_state(
     for write in reversed(run.injector.writes):
         if wrong & (write.changed | write.undo_changed):
             problem = f"the undo of {write.description} has not restored the providers' state"
-            yield Finding(problem=problem, diff=diff, advice=_advice_for_undo(write, run.injector))
+            yield Finding(
+                message=write.message, problem=problem, diff=diff, advice=_advice_for_undo(write, run.injector)
+            )
             return
     yield Finding(
         problem="something besides the steps has changed the providers' state, so no rollback undoes that",

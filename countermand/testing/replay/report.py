@@ -10,7 +10,6 @@ from typing_extensions import override
 
 from countermand.saga.model.types import FrozenModel
 from countermand.testing.fault_injection import InjectedFault
-from countermand.testing.replay.bundle import BundledSaga
 
 
 class Finding(FrozenModel):
@@ -43,7 +42,6 @@ class RunReport(FrozenModel):
         name: Such as ``lost response at 2 book(item='hotel')``.
         fault: What was injected.
         finding: Its first problem; None if it has passed.
-        sagas: Its sagas, as they were when the conversation ended.
         notes: What it could not test, and differences that fail no test.
         is_skipped: Whether it could test nothing, for the reason in its notes.
     """
@@ -51,7 +49,6 @@ class RunReport(FrozenModel):
     name: str
     fault: InjectedFault = InjectedFault.NONE
     finding: Finding | None = None
-    sagas: tuple[BundledSaga, ...] = ()
     notes: tuple[str, ...] = ()
     is_skipped: bool = False
 
@@ -71,7 +68,11 @@ class RunReport(FrozenModel):
 
 
 class CheckReport(FrozenModel):
-    """All runs of a ``check``, in order."""
+    """The result of ``check``.
+
+    Attributes:
+        runs: Its runs, in order.
+    """
 
     runs: tuple[RunReport, ...]
 

@@ -68,7 +68,7 @@ def replay_bundle(
         volatile=volatile,
         context=context,
     )
-    report = blocking(run_bundle)(graph, path, options, fault=fault, record=record)
+    report, _ = blocking(run_bundle)(graph, path, options, fault=fault, record=record)
     if report.finding:
         raise AssertionError(f"{path.name}: {report.finding}") from report.finding.error
     return report
@@ -76,8 +76,8 @@ def replay_bundle(
 
 async def run_bundle(
     graph: AnyGraph | str, path: Path, options: ReplayOptions, *, fault: str, record: bool
-) -> RunReport:
-    """As ``replay_bundle``, but a finding is only reported."""
+) -> tuple[RunReport, ReplayBundle]:
+    """As ``replay_bundle``, but a finding is only reported. Also returns the conversation as it has gone now."""
     bundle = load_bundle(path)
     if options.state is None and "*" not in options.recorded:
         raise ReplayOptionInvalid(
@@ -95,7 +95,7 @@ async def run_bundle(
         report, run = await driver.run(point, asks_model=record)
 
     if report.finding or fault:
-        return report
+        return report, run.actual
     if record:
         driver.bundle.save(path)
         note = f"Recorded {path.name} again: review its diff."
@@ -103,8 +103,8 @@ async def run_bundle(
         _with_state_changes(bundle, run).save(path)
         note = f"Added the changes of the providers' state to {path.name}: review its state_changes, and commit it."
     else:
-        return report
-    return report.model_copy(update={"notes": (*report.notes, note)})
+        return report, run.actual
+    return report.model_copy(update={"notes": (*report.notes, note)}), run.actual
 
 
 def _with_state_changes(bundle: ReplayBundle, run: ReplayRun) -> ReplayBundle:

@@ -269,6 +269,21 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
     assert agency.rows == {}
 
 
+def test_a_late_request_that_its_fence_rejects_is_not_resent() -> None:
+    agency, rejected = Agency(), list[str]()
+
+    @compensable(undo=agency.cancel, undo_by="fenced_key")
+    def book(item: str, idempotency_key: str) -> int | None:
+        if idempotency_key in agency.keys:
+            rejected.append(item)
+            raise RuntimeError("the key was cancelled")
+        return agency.book(item, idempotency_key)
+
+    report = report_of(agency, [book], faults=[InjectedFault.LATE_REQUEST])
+
+    assert (report.passed, rejected) == (True, ["flight"])
+
+
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     agency, items = Agency(), list[str]()
 

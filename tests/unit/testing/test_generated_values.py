@@ -31,6 +31,7 @@ def as_read(result: JsonValue) -> str:
         ("booking_code", "QWERTZ", "ASDFGH"),
         ("receipt", "-xYzAbCdEf_", "a1kLmNoPqRs-"),
         ("quote_token", "qt_1a2b3c", "qt_4d5e6f"),
+        ("created_on", "2025-06-08", "2025-06-09"),
         ("slug", "brave-otter", "calm-heron"),
         ("when", "2026-01-01 12:00:00", "2026-03-04 09:10:11"),
         ("link", "https://shop.example/orders/7?at=12", "https://shop.example/orders/8?at=95"),
@@ -76,6 +77,10 @@ def test_the_id_of_another_kind_stays() -> None:
         ({"id": 41}, {"id": 41, "warning": "late"}),
         ({"id": 41}, {"no": 41}),
         ("It costs 19.99", "It costs 24.99"),
+        ("Free at 10:00, 16:00", "Free at 03:00, 23:00"),
+        ({"date": "08-06-2025"}, {"date": "09-06-2025"}),
+        ({"starts_at": "2025-06-08 10:00:00"}, {"starts_at": "2025-06-08 11:00:00"}),
+        ("the desired time", "the wrong time"),
         ("3 seats are left", "0 seats are left"),
     ],
 )

@@ -99,6 +99,24 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
         assert verify(log, read_keyring(tmp_path / KEYRING_FILE)).findings == ()
 
 
+async def test_a_salt_that_is_in_another_database_is_reported(
+    shop: Shop, page_valkey: RedisServer, tmp_path: Path
+) -> None:
+    quote = await shop.say("order", shop.served.order())
+    await in_the_log(tmp_path, quote, SagaState.COMMITTED)
+
+    async with RedisConnection(page_valkey.url, PATIENT) as redis:
+        with (
+            closing(SaltStore(tmp_path / "other-salts.db")) as salts,
+            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+        ):
+            erased = await forget(shop.served.client, redis, salts, threads, user="ada", tenant=shop.tenant)
+
+    assert erased.salts_not_found == (quote,)
+    with closing(SaltStore(tmp_path / SALTS_FILE)) as salts:
+        assert salts.forget(quote)
+
+
 async def test_a_batch_is_erased_without_another_tenants_equal_lines(
     shop: Shop, page_valkey: RedisServer, tmp_path: Path
 ) -> None:

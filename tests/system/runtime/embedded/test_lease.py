@@ -11,7 +11,7 @@ import pytest
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import wait_until_stopped
-from countermand.runtime.embedded.endpoints import socket_path, supervisor_pid
+from countermand.runtime.embedded.endpoints import NEEDS_STORAGE, EmbeddedServerError, socket_path, supervisor_pid
 from countermand.settings import Settings
 from tests.support.commands import Commands, Running
 
@@ -48,6 +48,19 @@ async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_pa
         assert second != first
         assert await connect(second)
     assert (await Commands(tmp_path).run("down")).code == 0
+
+
+async def test_an_application_gets_only_the_storage_and_keeps_it_if_the_workers_fail(tmp_path: Path) -> None:
+    settings = Settings(state_folder=tmp_path, model_prices=tmp_path / "missing.yaml")
+
+    async with use_servers(settings, needs=NEEDS_STORAGE) as endpoints:
+        assert {log.stem for log in (tmp_path / "logs").iterdir()} == {"supervisor", "temporal", "valkey"}
+        with pytest.raises(EmbeddedServerError, match="worker exited on start"):
+            async with use_servers(settings):
+                pass
+        assert await connect(endpoints)
+
+    await wait_until_stopped(tmp_path)
 
 
 async def test_commands_that_only_read_start_no_worker_and_wait_for_each_other(commands: Commands) -> None:
