@@ -509,7 +509,8 @@ class WrappedGraphRun:
             if conversation := self._thread.id if self._thread else run.saga:
                 # The engine has its checkpoints once it has connected.
                 await transaction.engine.client()
-                await recorder.save(cast("BaseCheckpointSaver[Any]", transaction.engine.checkpoints), conversation)
+                store = cast("BaseCheckpointSaver[Any]", transaction.engine.checkpoints)
+                await recorder.save(store, transaction.engine.task_queue, conversation)
 
 
 def _named_thread(start: RunArguments) -> str:

@@ -4,14 +4,20 @@ In the recorded run, ``order`` returned ``{"order_id": 41, "price": 100}``, and 
 Now the tool returns ``{"order_id": 42, "price": 100}``. ``learn`` compares the two results token by token, and finds
 that 41 has become 42. ``apply`` then turns the recorded call into ``pay(order_id=42)``.
 
-Not every difference is a generated value: a price of 120 would be a real change, and ``learn`` would report that the
-results differ. Results have no schema here, so a value is judged by its form and by the words around it.
+Any other difference is a real change. Results have no schema, so only these three kinds of value may differ:
+
+- a timestamp, or the current date or time;
+- a random token, such as ``ord_7f3a9c``;
+- a counter, such as ``41`` or ``BK-41``, if it is named as an id, or a write has returned it and it is no quantity.
 """
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from collections.abc import Collection, Iterator, Sequence
+from copy import copy
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from operator import ne
 from typing import Any, NamedTuple
 
 from langchain_core.messages import AIMessage
@@ -39,8 +45,10 @@ _DATE_OR_TIME = re.compile(
 )
 """A date, or a time in whole minutes. Unlike a timestamp, that is something which people choose."""
 
-_PLAIN_WORDS = re.compile(r"[A-Z]?[a-z_]+")
-_MONEY = re.compile(r"[$€£¥].*|-?\d{1,8}\.\d\d")
+_TIMESTAMP = re.compile(r".*\d\d:\d\d:\d\d.*|1\d{9}(\d{3})?(\.\d+)?")
+_DIGITS = re.compile(r"\d+")
+_HEX_ID = re.compile(r"[\da-f-]{8,}")
+_FRACTION_OR_MONEY = re.compile(r"[$€£¥].*|-?\d+\.\d+")
 
 
 def _words(text: str) -> frozenset[str]:
@@ -49,21 +57,20 @@ def _words(text: str) -> frozenset[str]:
 
 _FACTS = _words(
     "amount balance cents charged cost costs count credit days debit discount due eur fee gbp guests items left limit "
-    "nights paid percent price qty quantity rate refunded score seats spent stock sum tax total units usd "
-    "adults available capacity duration minutes party people remaining size "
+    "percent price qty quantity rate refund refunded score seats spent stock subtotal sum tax total units usd "
+    "adults nights paid available capacity duration minutes party people remaining size "
     "error exit http outcome state status"
 )
 """Words that mark an adjacent value as a quantity or an outcome, which must not change between runs."""
 
-_GENERATED = _words("at created date expires id ids ref reference slug time timestamp token updated uuid")
-"""Words that mark an adjacent value as one that a provider generates."""
+_ID_WORDS = _words("code confirmation id ids key locator no number pnr ref reference token uuid")
+"""Words that mark an adjacent value as an identifier."""
 
-_FROM_CLOCK = _words("created expires modified timestamp updated")
+_FROM_CLOCK = _words("created modified timestamp updated")
 
-_CODES = _words("code confirmation key locator no number pnr")
-"""Words that may label either a generated code or a plain word, as in ``"code": "declined"``."""
-
-_ID_WORDS = _GENERATED | _CODES
+_RANDOM_LENGTH = 6
+_RANDOM_CHANGES = 3
+"""A random token has at least this length, and differs from another in at least this many characters."""
 
 _SHORT = 2
 """A value up to this length may equal another by chance."""
@@ -95,12 +102,16 @@ class GeneratedValueMap:
 
     Args:
         volatile: A regular expression for other texts that change from run to run, such as today's date.
+        writes: The tools with an effect, whose results may have a new id without naming it.
     """
 
-    def __init__(self, volatile: str = "") -> None:
+    def __init__(self, volatile: str = "", writes: Collection[str] = ()) -> None:
+        self._writes = writes
         self._volatile = re.compile(volatile or r"(?!)")  # The default never matches.
         self._volatile_pairs: dict[str, str] = {}
-        self._pairs: dict[str, list[_ValueMapping]] = {}
+        self._pairs: dict[str, tuple[_ValueMapping, ...]] = {}
+        # The arguments that the model has passed before any tool returned their values, such as ``customer_id=1``.
+        self._chosen: set[_ValueToken] = set()
         # The values that both runs were given, such as an id in the user's message. No tool has generated these.
         self._given: set[str] = set()
 
@@ -122,47 +133,51 @@ class GeneratedValueMap:
                 is_same = False
         return is_same
 
-    def matches(self, recorded: JsonValue, current: JsonValue) -> bool:
+    def matches(self, recorded: JsonValue, current: JsonValue, tool: str = "") -> bool:
         """Return whether two values match, apart from ids and times. Nothing is learned from them."""
-        return self.apply(recorded) == current or GeneratedValueMap(self._volatile.pattern).learn(recorded, current)
+        trial = copy(self)
+        trial._pairs = self._pairs.copy()  # noqa: SLF001 - our own class
+        return trial.learn(recorded, current, tool)
 
-    def is_same_change(self, recorded: str, current: str, args: tuple[JsonValue, JsonValue]) -> bool:
-        """As ``is_same_result``, for a change of the providers' state. Only a number named as an id may differ."""
-        if not self.is_same_result(recorded, current, args):
-            return False
+    def is_same_change(self, recorded: str, current: str, new_ids: Collection[str]) -> bool:
+        """Compare two changes of the providers' state. Only a counter among ``new_ids`` may differ."""
         old_text, new_text = self._without_volatile(recorded, current)
-        return all(
-            token.text == new_value or token.words & _ID_WORDS or not _JSON_NUMBER.fullmatch(new_value)
-            for token, new_value in zip(_tokens(_TOKEN.split(old_text)), _TOKEN.findall(new_text), strict=True)
-        )
-
-    def is_same_result(self, recorded: JsonValue, current: JsonValue, args: tuple[JsonValue, JsonValue]) -> bool:
-        """Return whether a tool's two results match, apart from ids and times. ``args`` are those of the two calls.
-
-        ``learn`` takes a bare number or a date for a generated value. But one that echoes an argument has to stay.
-        """
-        if not GeneratedValueMap(self._volatile.pattern).learn(recorded, current):
+        old_parts = _TOKEN.split(old_text)
+        new_parts = _TOKEN.split(new_text)
+        if old_parts[::2] != new_parts[::2]:
             return False
-        old_args, new_args = self._without_volatile(*args)
-        echoed = set(_TOKEN.findall(old_args)) & set(_TOKEN.findall(new_args))
-        old_text, new_text = self._without_volatile(recorded, current)
-        for token, new_value in zip(_tokens(_TOKEN.split(old_text)), _TOKEN.findall(new_text), strict=True):
-            may_be_id_by_chance = len(token.text) <= _SHORT and bool(token.words & _ID_WORDS)
-            if token.text != new_value and token.text in echoed and not may_be_id_by_chance:
+        for token, value in zip(_tokens(old_parts), new_parts[1::2], strict=True):
+            # A short number may equal a new id by chance.
+            may_count = value in new_ids and (bool(token.words & _ID_WORDS) or len(value) >= _RANDOM_LENGTH)
+            if token.text != value and (
+                token.text in self._given or not _is_generated(token, value, may_count=may_count)
+            ):
                 return False
         return True
 
+    def is_same_result(self, recorded: JsonValue, current: JsonValue, tool: str, args: JsonValue) -> bool:
+        """As ``matches``, but a field that echoes one of the call's ``args``, such as ``covers: 2``, has to stay."""
+        echoed = set(self._tokens_in(args)) & set(self._tokens_in(recorded))
+        return self.matches(recorded, current, tool) and echoed <= set(self._tokens_in(current))
+
+    def _tokens_in(self, value: JsonValue) -> Iterator[_ValueToken]:
+        """The tokens of a JSON value that have a digit, and are not volatile."""
+        parts = _TOKEN.split(self._volatile.sub("…", _text(value)))
+        return (token for token in _tokens(parts) if _DIGITS.search(token.text))
+
     def _learn_token(self, token: _ValueToken, new_value: str, tool: str) -> bool:
         """Pair a recorded token with its current value if it is generated. Return False if it has really changed."""
+        known = self._pairs.get(token.text, ())
         if token.text == new_value:
             # An unchanged numeric id is paired with itself. Rows of two tables may have the same id, of which only
             # one has changed, and ``_choose_pair`` needs both to tell them apart.
-            is_numeric_id = bool(token.words & _GENERATED) and token.text.isdecimal()
-            if not is_numeric_id:
+            if not (token.words & _ID_WORDS and token.text.isdecimal()):
                 return True
-        elif token.text in self._given or not _is_generated(token, new_value):
-            return False
-        self._pairs.setdefault(token.text, []).append(_ValueMapping(new_value, token.words, _words_of(tool)))
+        elif new_value != self._current_value(token):
+            may_count = bool(token.words & _ID_WORDS) or tool in self._writes
+            if token.text in self._given or not _is_generated(token, new_value, may_count=may_count):
+                return False
+        self._pairs[token.text] = (*known, _ValueMapping(new_value, token.words, _words_of(tool)))
         return True
 
     def is_same(self, recorded: JsonValue, current: JsonValue) -> bool:
@@ -184,6 +199,8 @@ class GeneratedValueMap:
         for name in ("content", "additional_kwargs"):
             if name in response:
                 fields[name] = self.apply(response[name])
+        arguments = self._tokens_in(response.get("tool_calls"))
+        self._chosen.update(token for token in arguments if token.text not in self._pairs)
         fields["tool_calls"] = [call | {"args": self.apply(call["args"])} for call in fields.get("tool_calls", ())]
         return AIMessage.model_validate(fields)
 
@@ -212,7 +229,7 @@ class GeneratedValueMap:
     def _current_value(self, token: _ValueToken) -> str:
         """Return what a recorded token has become; the token's own text if it has no replacement."""
         pairs = self._pairs.get(token.text)
-        if not pairs:
+        if not pairs or token in self._chosen:
             return token.text
         if not token.text.isdecimal():
             # A value such as "bk_7f3a" means the same wherever it appears.
@@ -266,7 +283,9 @@ def _text(value: JsonValue) -> str:
     """Write a value as text for pattern matching. JSON's escapes would hide strings from the patterns."""
     match value:
         case dict():
-            return "{" + ", ".join(f"{name}: {_text(inner)}" for name, inner in sorted(value.items())) + "}"
+            # Random keys must not decide the order.
+            items = sorted((f"{name}: {_text(inner)}" for name, inner in value.items()), key=partial(_HEX_ID.sub, ""))
+            return "{" + ", ".join(items) + "}"
         case list():
             return "[" + ", ".join(map(_text, value)) + "]"
         case _:
@@ -293,43 +312,40 @@ def _tokens(parts: Sequence[str], key: str = "") -> Iterator[_ValueToken]:
 
         if _AFTER_KEY.match(separator_after):
             key = text
+        elif separator_after.startswith((".", "\n")):
+            key = ""
 
 
 def _words_of(names: str) -> frozenset[str]:
     return frozenset(word.lower() for word in _WORD.findall(names))
 
 
-def _is_generated(token: _ValueToken, new_value: str) -> bool:
-    """Guess whether a token that has changed is a generated value, such as an id, and not a real change of a result."""
+def _is_generated(token: _ValueToken, new_value: str, *, may_count: bool) -> bool:
+    """Whether a token that has changed is a timestamp, a random token or, with ``may_count``, a counter."""
     both = (token.text, new_value)
     if all(map(_DATE_OR_TIME.fullmatch, both)):
-        now = datetime.now(UTC)
-        return bool(token.words & _FROM_CLOCK) or new_value in {str(now.date()), str(now.astimezone().date())}
-    # A random id may lack digits by chance, but it keeps its length.
-    if any(map(_PLAIN_WORDS.fullmatch, both)) and len(token.text) != len(new_value):
-        return False
-    is_named_as_generated = bool(token.words & _GENERATED)
-    if token.words & _FACTS and not is_named_as_generated:
-        return False
-    if any(_MONEY.fullmatch(text) or text.lower() in {"true", "false", "null", "none"} for text in both):
-        return False
-    if all(text.isdecimal() for text in both) and not token.words & _ID_WORDS:
-        # Nothing says what this number is, so it may be an id from a counter. That may go from 9 to 10 between two
-        # runs, but not from 120 to 12000.
-        return abs(len(token.text) - len(new_value)) <= 1
-    has_digit = any(map(str.isdigit, token.text + new_value))
-    return is_named_as_generated or has_digit or _is_random_code(token, new_value)
-
-
-def _is_random_code(token: _ValueToken, new_value: str) -> bool:
-    """Guess whether two values without digits are random codes. A code keeps its length, and is not like a word."""
-    both = (token.text, new_value)
-    if len(token.text) != len(new_value):
-        return False
-    if token.words & _CODES and not any(text.islower() for text in both):
-        # Such as the booking codes QWERTZ and ASDFGH, unlike the codes "approved" and "declined".
+        return bool(token.words & _FROM_CLOCK) or _is_now(new_value)
+    if all(map(_TIMESTAMP.fullmatch, both)):
         return True
-    # Random letters such as "xKqPzr" fall into several words at their capitals, whereas "Denied" is one word.
-    has_only_letters = all(text.isalpha() for text in both)
-    has_plain_word = any(len(_WORD.findall(text)) == 1 for text in both)
-    return has_only_letters and not has_plain_word
+    if any(map(_FRACTION_OR_MONEY.fullmatch, both)):
+        return False
+    if _DIGITS.split(token.text) == _DIGITS.split(new_value):
+        is_quantity = token.words & _FACTS and "id" not in token.words
+        return may_count and not is_quantity
+
+    # The booking codes QWERTZ and ASDFGH are random, unlike the codes "approved" and "declined".
+    is_code = token.words & _ID_WORDS and new_value.isupper()
+    is_unreadable = bool(is_code or _DIGITS.search(token.text + new_value))
+    return is_unreadable and min(map(len, both)) >= _RANDOM_LENGTH and sum(map(ne, *both)) >= _RANDOM_CHANGES
+
+
+def _is_now(text: str) -> bool:
+    """Whether a text is today's date, or a time of the last five minutes, in UTC or in the local zone."""
+    moments = (datetime.now(UTC) - timedelta(minutes=minutes) for minutes in range(6))
+    return any(f" {text.replace('T', ' ')}" in f" {at:%F %R}:00 {at.astimezone():%F %R}:00" for at in moments)
+
+
+def ids_in(changes: Sequence[str], results: JsonValue) -> set[str]:
+    """The values that may be new ids: the keys of the rows that changes have added, and what writes have returned."""
+    keys = re.findall(r"""(?:key=|"id": "?)([^\s",}]+)""", " ".join(changes))
+    return {*keys, *_TOKEN.findall(_text(results))}

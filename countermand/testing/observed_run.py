@@ -77,9 +77,12 @@ class ObservedRun:
                 unresolved.append((write, residual))
         return unresolved
 
-    def irreversible_paths(self) -> set[str]:
-        """Return the state paths that irreversible calls have changed; those changes are meant to remain."""
-        return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
+    def irreversible_paths(self, saga_id: str = "") -> set[str]:
+        """Return the state paths that the irreversible calls of a saga, or by default of all, have changed."""
+        writes = self.injector.writes
+        return set[str]().union(
+            *(each.changed for each in writes if each.is_irreversible and saga_id in {"", each.call.saga_id})
+        )
 
     async def _final_report(self, saga: SagaReport | str) -> SagaReport:
         # A provider may hide a change for its tool's ``visible_within``, and the rollback may wait that long to check.

@@ -16,6 +16,9 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
 
+_UNIX_TIME = 1e9
+"""From here on a number may be a timestamp, whose change differs in each run."""
+
 
 class ProviderState:
     """One reading of the state. The order of a list's items does not matter."""
@@ -66,7 +69,7 @@ def changes_between(before: JsonValue, after: JsonValue, path: str = "state") ->
             new = Counter(map(_as_text, after))
             yield from (f"{path}: removed={item}" for item in (old - new).elements())
             yield from (f"{path}: added={item}" for item in (new - old).elements())
-        case int() | float(), int() | float() if not isinstance(after, bool):
+        case int() | float(), int() | float() if not isinstance(after, bool) and after < _UNIX_TIME:
             yield f"{path}: changed by {round(after - before, 6)}"
         case _:
             yield f"{path}: {_as_text(after)}"

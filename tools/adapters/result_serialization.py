@@ -47,6 +47,8 @@ _WRAPPED = "result"
 
 # The formats of ``EXACT_VALUE``.
 _LITERAL = "literal"
+_SCALARS = frozenset({str, int, float, bool, NoneType})
+
 _PACKED = "msgpack"
 _CONVERTED = "converted"
 _FOUND = "found"
@@ -119,8 +121,10 @@ class AnyResultSerializer(ResultSerializer):
         exact = _as_literal(value) or packed
         if exact is None:
             with suppress(Exception):
-                fields = _as_fields(json.loads(to_json(value, fallback=_converted)))
-                exact = [_CONVERTED, ""]
+                if not _holds_iterator(value):
+                    fields = _as_fields(json.loads(to_json(value, fallback=_converted)))
+                # An undo can use the other fields of a dict, but must not take an iterator's text for its items.
+                exact = None if isinstance(value, Iterator) else [_CONVERTED, ""]
         return UntypedResult.model_validate({**fields, EXACT_VALUE: exact})
 
     @override
@@ -304,18 +308,26 @@ def _classes_in(value: object) -> Iterator[type]:
     """Yield the classes of the models, dataclasses, enums and similar objects in a value, recursively."""
     if _is_restored(type(value)):
         yield type(value)
-
-    parts: Iterable[object] = ()
-    if isinstance(value, Mapping):
-        parts = [*cast("Mapping[object, object]", value).items()]
-    elif isinstance(value, list | tuple | set | frozenset | deque | BaseModel):
-        parts = cast("Iterable[object]", value)
-    elif dataclasses.is_dataclass(value):
-        parts = [getattr(value, field.name) for field in dataclasses.fields(value)]
-    elif isinstance(value, Send):
-        parts = [value.arg]
-    for part in parts:
+    for part in _parts_of(value):
         yield from _classes_in(part)
+
+
+def _parts_of(value: object) -> Iterable[object]:
+    """The values within a container, a model or a dataclass."""
+    if isinstance(value, Mapping):
+        return [*cast("Mapping[object, object]", value).items()]
+    if isinstance(value, list | tuple | set | frozenset | deque | BaseModel):
+        return cast("Iterable[object]", value)
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    return [value.arg] if isinstance(value, Send) else ()
+
+
+def _holds_iterator(value: object) -> bool:
+    """Whether a value has a generator, a cursor or an open file in it, which pydantic would read to its end."""
+    if type(value) in _SCALARS:
+        return False
+    return isinstance(value, Iterator) or any(map(_holds_iterator, _parts_of(value)))
 
 
 def _is_restored(kind: type[object]) -> bool:
@@ -325,8 +337,12 @@ def _is_restored(kind: type[object]) -> bool:
 
 
 def as_json(value: object) -> JsonValue:
-    """Convert any value to JSON, using text for whatever JSON can't represent."""
+    """Convert any value to JSON, using text for whatever JSON can't represent. No iterator in it is consumed."""
     try:
+        if _holds_iterator(value):
+            if not isinstance(value, dict):
+                return ascii(value)
+            return {str(name): as_json(inner) for name, inner in cast("dict[object, object]", value).items()}
         return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
-    except ValueError:
-        return ascii(value)
+    except (ValueError, RecursionError):
+        return ascii(cast("object", value))

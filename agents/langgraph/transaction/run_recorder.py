@@ -48,11 +48,11 @@ if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
 
 _RECORDING = "recording/"
-"""Precedes the id of a conversation in the name of the thread that keeps its runs."""
+"""Precedes the digest of a conversation in the name of the thread that keeps its runs."""
 
 _OWNER_NAMESPACE = "countermand_recorded_user"
-_SAGA_NAMESPACE = "countermand_recorded_saga"
-"""These have empty checkpoints whose ids name a recording's users and sagas. Unlike its content, ids can be queried."""
+_NAME_NAMESPACE = "countermand_recorded_name"
+"""These have empty checkpoints whose ids name a recording's user, thread and sagas. Only ids can be queried."""
 
 _RESPONSE_FIELDS = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
 """The fields of a model's response that are recorded."""
@@ -244,16 +244,19 @@ class RunRecorder(BaseCallbackHandler):
         if isinstance(error, Exception) and not isinstance(error, CountermandError | GraphBubbleUp):
             self.recorded.error = type(error).__name__
 
-    async def save(self, store: "BaseCheckpointSaver[Any]", conversation: str) -> None:
+    async def save(self, store: "BaseCheckpointSaver[Any]", application: str, thread: str) -> None:
         """Add the run to the recording of a conversation. A second save of the same run replaces the first."""
+        owner = _owner_id(self.recorded.principal)
+        # With separate checkpointers, two tenants or applications may use the same thread id.
+        conversation = fast_digest([application, owner, thread])
 
         async def put(namespace: str, checkpoint: Checkpoint) -> None:
             await store.aput(_config_of(_RECORDING + conversation, namespace), checkpoint, {}, {})
 
         # The owner comes first, so that an erasure finds whatever has been stored.
-        await put(_OWNER_NAMESPACE, {**empty_checkpoint(), "id": _owner_id(self.recorded.principal)})
-        if self.recorded.saga:
-            await put(_SAGA_NAMESPACE, {**empty_checkpoint(), "id": self.recorded.saga})
+        await put(_OWNER_NAMESPACE, {**empty_checkpoint(), "id": owner})
+        for name in {thread, self.recorded.saga} - {""}:
+            await put(_NAME_NAMESPACE, {**empty_checkpoint(), "id": fast_digest(name)})
         await put("", {**self._checkpoint, "channel_values": {"run": self.recorded.model_dump_json()}})
 
     def watch(self, invocation: ToolInvocation, position: TaskPosition) -> ToolInvocation:  # noqa: ARG002 - a replay needs it
@@ -447,16 +450,22 @@ def read_conversation(store: "SqlCheckpointer", name: str) -> list[RecordedRun]:
     """Read the runs of a thread's latest conversation; or, given a saga's id, of its conversation up to that saga.
 
     This call blocks. It returns no run if nothing was recorded under this name.
+
+    Raises:
+        CountermandError: Several users or applications have a thread of this name.
     """
-    of_saga = store.threads_with(_SAGA_NAMESPACE, name)
-    thread = min(of_saga, default=_RECORDING + name)
+    threads = store.threads_with(_NAME_NAMESPACE, fast_digest(name))
+    if len(threads) > 1:
+        raise CountermandError(f"several conversations are named {name!r}: pass the id of your last saga instead")
+    stored = store.list(_config_of(min(threads, default=_RECORDING), ""))
+    newest_first = [RecordedRun.model_validate_json(each.checkpoint["channel_values"]["run"]) for each in stored]
+    last = next((index for index, run in enumerate(newest_first) if run.saga == name), 0)
+
     runs: list[RecordedRun] = []
-    for saved in store.list(_config_of(thread, "")):  # The newest comes first.
-        run = RecordedRun.model_validate_json(saved.checkpoint["channel_values"]["run"])
-        if runs or not of_saga or run.saga == name:
-            runs.insert(0, run)
-            if run.starts_conversation and run.input.state is not None and not run.input.resume:
-                break
+    for run in newest_first[last:]:
+        runs.insert(0, run)
+        if run.starts_conversation and run.input.state is not None and not run.input.resume:
+            break
     return runs
 
 

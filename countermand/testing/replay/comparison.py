@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import chain
 from operator import eq
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from pydantic import JsonValue
 
@@ -20,6 +20,7 @@ from countermand.agents.langgraph.transaction.run_recorder import RecordedError,
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.types import JsonObject
+from countermand.testing.generated_values import ids_in
 from countermand.testing.recorded_responses import CallNotRecorded
 from countermand.testing.replay.bundle import BundledMessage, BundledStep, ReplayBundle
 from countermand.testing.replay.player import ToolResultPlayer
@@ -34,11 +35,12 @@ _VOLATILE = "If a value changes from run to run, reset it before the test, or ma
 
 @dataclass(frozen=True)
 class MessageComparison:
-    """What a message of a ``bundle`` has caused ``then``, and ``now``."""
+    """What a message of a ``bundle`` has caused ``then``, and ``now``. ``actual_steps`` are those of all messages."""
 
     bundle: ReplayBundle
     then: BundledMessage
     now: BundledMessage
+    actual_steps: Sequence[BundledStep]
     player: ToolResultPlayer
 
     def all_differences(self) -> Iterator[Finding]:
@@ -59,6 +61,7 @@ class MessageComparison:
             yield self._missing_call(step, self.now.steps)
         if self.now.error == CallNotRecorded.__name__:
             yield Finding(problem="the graph gets further than its recording")
+        yield from self._state()
 
     def differences_without_saga(self) -> Iterator[Finding]:
         """Yield the differences of a plain run, which has no steps and no approvals."""
@@ -120,7 +123,7 @@ class MessageComparison:
         """Quote a new answer to a model's call. If a tool was removed, or a call is invalid, only that says so."""
         recorded = {read.call: read.text for call in self.then.model_calls for read in call.after}
         for read in chain.from_iterable(call.after for call in self.now.model_calls):
-            if read.call and not self.player.replacements.matches(recorded.get(read.call), read.text):
+            if read.call and not self.player.replacements.matches(recorded.get(read.call), read.text, read.tool):
                 return f"; the model now reads {as_one_line(read.text)!r}"
         return ""
 
@@ -151,8 +154,8 @@ class MessageComparison:
     def _state(self) -> Iterator[Finding]:
         if self.then.state_changes is None or self.now.state_changes is None:
             return
-        args = ([step.args for step in self.then.steps], [step.args for step in self.now.steps])
-        is_same = partial(self.player.replacements.is_same_change, args=cast("tuple[JsonValue, JsonValue]", args))
+        results: JsonValue = [step.result for step in self.actual_steps]
+        is_same = partial(self.player.replacements.is_same_change, new_ids=ids_in(self.now.state_changes, results))
         problem = f"the providers' state differs after {', '.join(map(_title_of, self.now.steps)) or 'this message'}"
         for finding in _different(problem, self.then.state_changes, self.now.state_changes, is_same):
             yield finding.model_copy(update={"advice": _VOLATILE})
@@ -161,7 +164,7 @@ class MessageComparison:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
 
     def _is_same_result(self, old: _Call, new: _Call) -> bool:
-        return self.player.replacements.is_same_result(_result_of(old), _result_of(new), (old.args, new.args))
+        return self.player.replacements.is_same_result(_result_of(old), _result_of(new), old.tool, new.args)
 
     def _diff(self, recorded: JsonValue, current: JsonValue) -> tuple[str, ...]:
         return diff_of(lines_of(self.player.replacements.apply(recorded)), lines_of(current))

@@ -5,9 +5,10 @@ replay decides the same, in whichever order the calls ask now. It leaves ``pay(t
 """
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any, NoReturn, cast
 
 from langchain_core.messages import convert_to_messages
@@ -47,7 +48,7 @@ class UnattendedConversation:
         player: Records the runs, and stubs their tools.
         context: The graph's runtime context, in place of the recorded one.
         is_live: Whether the conversation is scripted, or is being recorded again. Its questions are then not known
-            beforehand: an answer fits any of them, and a new call is approved.
+            beforehand: a new one gets the next unused answer, and any further call is approved.
 
     Attributes:
         transactions: The transactions that the runs have begun.
@@ -130,8 +131,7 @@ class UnattendedConversation:
         unused = [*message.answers]
         resume: JsonObject = {}
         for interrupt_id, question in self._questions_of(thread).items():
-            if not question.is_approval and (answer := self._answer_to(question, unused)):
-                unused.remove(answer)
+            if not question.is_approval and (answer := self._take_answer(question, unused)):
                 resume[interrupt_id] = current(answer.answer)
         if resume:
             return _resume(resume, current(message.update))
@@ -142,12 +142,20 @@ class UnattendedConversation:
             return {**given, "messages": [*thread.values.get("messages", ()), *convert_to_messages(given["messages"])]}
         return given
 
-    def _answer_to(self, question: RecordedQuestion, answers: Sequence[BundledAnswer]) -> BundledAnswer | None:
-        """Prefer the answer to the very question. Parallel questions may differ only in what looks like an id."""
+    def _take_answer(self, question: RecordedQuestion, unused: list[BundledAnswer]) -> BundledAnswer | None:
+        """Use up the answer to this very question; or else the next one that may stand in for it."""
         replacements = self._player.replacements
-        same = [each for each in answers if replacements.is_same(each.question, question.value)]
-        similar = [each for each in answers if self._is_live or replacements.matches(each.question, question.value)]
-        return next(iter(same + similar), None)
+        tests: list[Callable[[JsonValue, JsonValue], bool]] = [replacements.is_same]
+        if self._is_live:
+            tests.append(lambda _recorded, _current: True)
+        elif not question.is_approval:
+            # A node's own text may have a timestamp or an id that no tool has returned.
+            tests.append(replacements.matches)
+        for fits, answer in product(tests, unused):
+            if fits(answer.question, question.value):
+                unused.remove(answer)
+                return answer
+        return None
 
     def _questions_of(self, thread: StateSnapshot) -> dict[str, RecordedQuestion]:
         runs = self._player.all_runs
@@ -162,11 +170,8 @@ class UnattendedConversation:
 
     def _decide(self, question: RecordedQuestion) -> JsonValue:
         """Use up the next recorded decision on the calls of an approval; None if there is none."""
-        replacements = self._player.replacements
-        for recorded in self._unused_approvals:
-            if replacements.is_same(recorded.question, question.value):
-                self._unused_approvals.remove(recorded)
-                return replacements.apply(recorded.answer)
+        if recorded := self._take_answer(question, self._unused_approvals):
+            return self._player.replacements.apply(recorded.answer)
         if not self._is_live:
             return None
         return {"decisions": [{"type": "approve"} for _ in cast("list[JsonValue]", question.value)]}

@@ -184,7 +184,7 @@ class ReplayDriver:
         player = run.player
         observed = run.observed
         earlier_sagas = len(observed.saga_ids)
-        player.restart(GeneratedValueMap(self.options.volatile))
+        player.restart(GeneratedValueMap(self.options.volatile, writes={step.tool for step in self.bundle.steps}))
         self.responses.restart(player.replacements, override)
         kind = PlainConversation if run.is_plain else UnattendedConversation
         is_live = asks_model or self.is_scripted
@@ -239,7 +239,7 @@ class ReplayDriver:
     def differences(self, run: ReplayRun) -> Iterator[Finding]:
         """Yield the differences between a run's conversation and the bundle."""
         for index, (then, now) in enumerate(zip(self.bundle.messages, run.actual.messages, strict=True)):
-            comparison = MessageComparison(self.bundle, then, now, run.player)
+            comparison = MessageComparison(self.bundle, then, now, run.actual.steps, run.player)
             has_last_saga = bool(then.sagas) and then.sagas[-1] is self.bundle.sagas[-1]
             if has_last_saga and self.options.ending not in {None, then.sagas[-1].state}:
                 # What follows another ending is not comparable.
@@ -299,7 +299,9 @@ class ReplayDriver:
             if not (has_pivot and observed.reports[last].state in LASTING):
                 await observed.revoke([last])
                 findings += findings_of_residuals(observed)
-                findings += findings_of_state(observed, injector.state_before[last], await injector.state())
+                findings += findings_of_state(
+                    observed, injector.state_before[last], await injector.state(), saga_id=last
+                )
         findings += findings_of_residuals(observed)
 
         if observed.needing_operator():

@@ -116,10 +116,18 @@ def _advice_for_undo(write: ObservedWrite, injector: FaultInjector) -> str:
 
 
 def findings_of_state(
-    run: ObservedRun, expected: ProviderState, actual: ProviderState, ignored: Collection[str] = ()
+    run: ObservedRun,
+    expected: ProviderState,
+    actual: ProviderState,
+    ignored: Collection[str] = (),
+    *,
+    saga_id: str = "",
 ) -> Iterator[Finding]:
-    """Yield a finding if the undos have left another state. It blames the last write that has touched a wrong value."""
-    wrong = expected.differing(actual).difference(ignored, run.irreversible_paths())
+    """Yield a finding if the undos have left another state. It blames the last write that has touched a wrong value.
+
+    Irreversible effects may remain: those of the saga since which the state is ``expected``, or by default of all.
+    """
+    wrong = expected.differing(actual).difference(ignored, run.irreversible_paths(saga_id))
     if not wrong:
         return
     diff = diff_of(expected.describe(wrong), actual.describe(wrong))
@@ -165,7 +173,8 @@ def findings_of_no_effect(
     except ToolError:
         yield Finding(problem=f"{problem} unknown", advice=f"Declare {match_it}")
         return
-    if not GeneratedValueMap().matches(_without_arguments(success), _without_arguments(attempt)):
+    name = write.tool.name
+    if not GeneratedValueMap(writes=[name]).matches(_without_arguments(success), _without_arguments(attempt), name):
         yield Finding(problem=f"{problem} a success", advice=f"Declare success=; and {match_it}")
 
 

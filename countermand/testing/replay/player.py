@@ -156,7 +156,7 @@ class ToolResultPlayer(RunRecorder):
             await self.inbox(approval)
 
     @override
-    async def save(self, store: object, conversation: str) -> None:
+    async def save(self, store: object, application: str, thread: str) -> None:
         """Store nothing: a replay's runs stay in ``runs``."""
 
     def find_step(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep | None:

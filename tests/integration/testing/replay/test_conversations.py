@@ -9,21 +9,34 @@ import uuid
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.runtime import get_runtime
 from langgraph.types import Command, interrupt
 
-from countermand import Call, Countermand, CountermandError, Policy, Principal, ToolRefused, compensable
+from countermand import (
+    Call,
+    Countermand,
+    CountermandError,
+    Policy,
+    Principal,
+    ToolRefused,
+    compensable,
+    irreversible,
+    read_only,
+)
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.runtime.databases import open_checkpoints
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
-from countermand.testing import InjectedFault, check, until, writes_in
+from countermand.testing import InjectedFault, ScriptedModel, check, until, writes_in
 from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
@@ -222,3 +235,78 @@ async def test_a_conversation_begins_with_its_thread_and_ends_with_the_named_sag
     bundle = load_bundle(await saved(sagas, report.id))
 
     assert [message.title for message in bundle.messages] == ["'greet:Ada'", "'book:suite'"]
+
+
+async def test_two_tenants_with_one_thread_id_have_separate_recordings(sagas: Countermand) -> None:
+    agent = Hotel().agent()
+    ada, bob = (
+        sagas.wrap(agent.copy({"checkpointer": InMemorySaver()}), principal=Principal(tenant=name))
+        for name in ("ada", "bob")
+    )
+    for graph, text in (ada, "greet:Ada"), (bob, "greet:Bob"), (ada, "book:suite"):
+        await graph.ainvoke({"messages": [text]}, THREAD)
+    report = await sagas.areport(ada, THREAD)
+    assert report is not None
+
+    bundle = load_bundle(await saved(sagas, report.id))
+
+    assert [message.title for message in bundle.messages] == ["'greet:Ada'", "'book:suite'"]
+    with pytest.raises(CountermandError, match="several conversations are named '1'"):
+        await saved(sagas, "1")
+
+
+async def test_an_earlier_irreversible_call_excuses_no_undo(sagas: Countermand) -> None:
+    bank = {"balance": 100}
+
+    def debit(item: str) -> None:
+        """Debit the account."""
+        bank["balance"] -= int(item)
+
+    tools = [irreversible(approval="never")(tool("pay")(debit)), compensable(undo=lambda _: None)(tool("hold")(debit))]
+    graph = sagas.wrap(create_agent(Model(shop=Shop()), tools, checkpointer=InMemorySaver()))
+    path = await recorded(sagas, graph, "pay:5", "hold:10")
+
+    with pytest.raises(AssertionError, match="the undo of hold"):
+        replay_bundle(graph, path, state=lambda: bank, fault="hold:rollback")
+
+
+async def test_a_rejected_call_stays_rejected_if_the_model_rewords_it(sagas: Countermand) -> None:
+    hotel = Hotel()
+    book = hotel.booking(approval="always")
+
+    def asking_for(item: str) -> Any:
+        model = ScriptedModel.calling("book", {"item": item})
+        return sagas.wrap(create_agent(model, [book], checkpointer=InMemorySaver()))
+
+    path = await recorded(sagas, asking_for("suite"), "A room", decided("reject"))
+
+    replay_bundle(asking_for("Suite"), path, state=hotel.state, record=True)
+
+    assert "Suite" in path.read_text()
+    assert hotel.made == []
+
+
+async def test_no_iterator_is_consumed_before_the_graph_gets_it(sagas: Countermand) -> None:
+    seen: list[str] = []
+
+    def rows() -> Any:
+        """Return a cursor."""
+        return {"cursor": iter(["row"])}
+
+    def cursor() -> Any:
+        return iter(["row"])
+
+    write = compensable(undo=lambda _: None)
+    tools: list[Any] = [tool("undeclared")(rows), read_only(tool("read")(rows)), write(rows), write(cursor)]
+
+    def act(_state: MessagesState) -> None:
+        seen.extend(get_runtime(dict[str, Any]).context["upload"])
+        for each in tools:
+            result = each.invoke({})
+            seen.extend(result["cursor"] if isinstance(result, dict) else result)
+
+    builder: Any = StateGraph(MessagesState)
+    graph = sagas.wrap(builder.add_node(act).add_edge(START, "act").compile())
+    await graph.ainvoke({"messages": []}, context={"upload": StringIO("line")})
+
+    assert seen == ["line", "row", "row", "row", "row"]

@@ -134,4 +134,4 @@ async def test_the_order_leaves_nothing_wherever_it_fails(world: WorldUnderTest,
 
     report = await check_plan(world, *steps, faults=faults)
 
-    assert len({trial.step for trial in report.trials if trial.verified}) == (7 if full else 3)
+    assert [run.fault for run in report.runs].count(InjectedFault.KILL) == (6 if full else 2)

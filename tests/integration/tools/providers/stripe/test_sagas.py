@@ -38,4 +38,4 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(world: WorldUnderTest
 
     report = await check_plan(world, HOLD, CAPTURE, faults=faults)
 
-    assert len(report.trials) == (14 if full else 5)
+    assert report.summary == f"0 failed, {16 if full else 5} passed"
