@@ -23,6 +23,7 @@ from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.transaction.run_recorder import RecordedModelCall, RecordedRun, for_recording
 from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.application.client import Countermand
+from countermand.saga.model.errors import SagaRolledBack, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import LASTING, SagaState
@@ -127,10 +128,11 @@ class ReplayDriver:
         """Run and judge the conversation. With ``asks_model``, the result replaces ``bundle``, and is not compared."""
         async with self.running(point) as run:
             await self.converse(run, asks_model=asks_model)
-            if asks_model:
-                self.bundle = self._bundle_of(run)
             findings = [*self._unstubbed_calls(run, asks_model=asks_model), *self._wrong_ending(run)]
-            if run.injector.target is None and not asks_model:
+            if asks_model:
+                findings += self._new_errors(run)
+                self.bundle = self._bundle_of(run)
+            elif run.injector.target is None:
                 findings += [_with_advice(finding, self._how_to_repeat) for finding in self.differences(run)]
             findings += await self._judge_providers(run)
 
@@ -275,6 +277,13 @@ class ReplayDriver:
                     problem="a model that a node creates has bypassed the bundle",
                     advice="Call it with invoke(), and without cache=.",
                 )
+
+    def _new_errors(self, run: ReplayRun) -> Iterator[Finding]:
+        """Yield a finding for each crash. Otherwise an expired API key would replace a bundle by its error."""
+        for index, (message, sent) in enumerate(zip(self.bundle.messages, run.sent, strict=True)):
+            is_ordinary = isinstance(sent.error, SagaRolledBack | ToolRefused | None)
+            if not is_ordinary and type(sent.error).__name__ != message.error:
+                yield self._located(run, index, Finding(problem="the conversation has failed, and was not recorded"))
 
     def _wrong_ending(self, run: ReplayRun) -> Iterator[Finding]:
         ending = [saga.state for saga in run.actual.sagas[-1:]]

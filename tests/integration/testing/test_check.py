@@ -269,6 +269,7 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
     assert agency.rows == {}
 
 
+@pytest.mark.nightly
 def test_a_late_request_that_its_fence_rejects_is_not_resent() -> None:
     agency, rejected = Agency(), list[str]()
 
@@ -539,6 +540,7 @@ def test_only_a_difference_that_wrapping_makes_is_named(after_booking: str, note
     assert agency.rows == {}
 
 
+@pytest.mark.nightly
 def test_a_fault_at_a_call_that_fails_by_itself_does_not_pass() -> None:
     agency = Agency()
 
@@ -563,6 +565,7 @@ def check_tracker(
     return ""
 
 
+@pytest.mark.nightly
 def test_a_tool_that_asks_a_model_itself_passes() -> None:
     tracker = Tracker()
     writer = FakeListChatModel(responses=["a summary"])
@@ -577,6 +580,7 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
     assert not check_tracker(tracker, summarize, {"text": "a long report"}, InjectedFault.KILL)
 
 
+@pytest.mark.nightly
 def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
     tracker = Tracker()
 

@@ -36,7 +36,7 @@ from countermand import (
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.runtime.databases import open_checkpoints
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
-from countermand.testing import InjectedFault, ScriptedModel, check, until, writes_in
+from countermand.testing import InjectedFault, ScriptedModel, ScriptStep, check, until, writes_in
 from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
@@ -137,6 +137,18 @@ async def test_no_real_tool_runs_without_a_state(sagas: Countermand) -> None:
     assert hotel.made == ["suite"]
 
 
+async def test_a_model_that_fails_replaces_no_bundle(sagas: Countermand) -> None:
+    hotel = Hotel()
+    path = await recorded(sagas, sagas.wrap(hotel.agent()), "book:suite")
+    before = path.read_text()
+    unauthorized = sagas.wrap(create_agent(ScriptedModel(steps=(ScriptStep(error=401),)), []))
+
+    with pytest.raises(AssertionError, match="was not recorded"):
+        replay_bundle(unauthorized, path, state=hotel.state, record=True)
+
+    assert path.read_text() == before
+
+
 def decided(kind: str, **fields: object) -> Command[Any]:
     return Command(resume={"decisions": [{"type": kind, **fields}]})
 
@@ -195,6 +207,7 @@ async def test_the_decisions_of_the_inbox_are_replayed(sagas: Countermand, is_se
     assert (len(load_bundle(path).messages), hotel.made) == (2, ["single", "single"])
 
 
+@pytest.mark.nightly
 async def test_a_chat_that_waits_in_an_interrupt_is_one_test(sagas: Countermand) -> None:
     hotel = Hotel()
     book = hotel.booking()
@@ -255,6 +268,7 @@ async def test_two_tenants_with_one_thread_id_have_separate_recordings(sagas: Co
         await saved(sagas, "1")
 
 
+@pytest.mark.nightly
 async def test_an_earlier_irreversible_call_excuses_no_undo(sagas: Countermand) -> None:
     bank = {"balance": 100}
 
@@ -270,6 +284,7 @@ async def test_an_earlier_irreversible_call_excuses_no_undo(sagas: Countermand) 
         replay_bundle(graph, path, state=lambda: bank, fault="hold:rollback")
 
 
+@pytest.mark.nightly
 async def test_a_rejected_call_stays_rejected_if_the_model_rewords_it(sagas: Countermand) -> None:
     hotel = Hotel()
     book = hotel.booking(approval="always")
@@ -300,7 +315,8 @@ async def test_no_iterator_is_consumed_before_the_graph_gets_it(sagas: Counterma
     tools: list[Any] = [tool("undeclared")(rows), read_only(tool("read")(rows)), write(rows), write(cursor)]
 
     def act(_state: MessagesState) -> None:
-        seen.extend(get_runtime(dict[str, Any]).context["upload"])
+        runtime: Any = get_runtime()
+        seen.extend(runtime.context["upload"])
         for each in tools:
             result = each.invoke({})
             seen.extend(result["cursor"] if isinstance(result, dict) else result)
