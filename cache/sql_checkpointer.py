@@ -99,7 +99,7 @@ class _WriteRow(_CheckpointTables):
     checkpoint: Mapped[str] = mapped_column(_Key, primary_key=True)
     task: Mapped[str] = mapped_column(_Key, primary_key=True)
     # The write's index within its task.
-    place: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    position: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     path: Mapped[str] = mapped_column(_Key)
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
@@ -326,7 +326,11 @@ class SqlCheckpointer(ThreadedCheckpointer):
         rows: list[SerializedRow] = []
         for number, (channel, value) in enumerate(writes):
             # LangGraph gives its special channels, such as errors and interrupts, fixed indexes.
-            key = _key_of(config) | {"task": task_id, "place": WRITES_IDX_MAP.get(channel, number), "path": task_path}
+            key = _key_of(config) | {
+                "task": task_id,
+                "position": WRITES_IDX_MAP.get(channel, number),
+                "path": task_path,
+            }
             plain = _serialize(self.serde, [channel, value])
             rows.append(SerializedRow(_WriteRow, key, plain, replaces=are_all_special))
         return rows
@@ -421,8 +425,8 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
         """Read and decrypt one checkpoint, with the writes of the tasks that have run after it."""
         key = {"thread": thread, "namespace": namespace, "checkpoint": checkpoint}
-        order = (_WriteRow.path, _WriteRow.task, _WriteRow.place)
-        of_writes = select(_WriteRow.task, _WriteRow.place, _WriteRow.path, _WriteRow.body)
+        order = (_WriteRow.path, _WriteRow.task, _WriteRow.position)
+        of_writes = select(_WriteRow.task, _WriteRow.position, _WriteRow.path, _WriteRow.body)
         with reading(self._engine) as connection:
             row = self._read_row(key, connection)
             stored_writes = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
@@ -430,8 +434,8 @@ class SqlCheckpointer(ThreadedCheckpointer):
             return None
 
         writes: list[PendingWrite] = []
-        for task, place, path, body in stored_writes:
-            write_key = key | {"task": task, "place": place, "path": path}
+        for task, position, path, body in stored_writes:
+            write_key = key | {"task": task, "position": position, "path": path}
             plain = self._envelope.open(body, _location_of(_WriteRow, write_key))
             channel, value = _deserialize(self.serde, plain)
             writes.append((task, channel, value))

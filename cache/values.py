@@ -57,13 +57,13 @@ class VersionedValue(FrozenModel):
 class SessionContext(VersionedValue):
     """A session's conversation. Messages are JSON objects, which the cache does not interpret.
 
-    ``state`` is the output of the session's graph besides its messages. It never has the graph's private state.
-    ``carried`` is what only the next turn reads; no reader of the conversation gets it.
+    ``state`` is the output of the session's graph besides its messages. Only the next turn reads
+    ``private_state``; no reader of the conversation gets it.
     """
 
     messages: tuple[JsonObject, ...]
     state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
-    carried: JsonObject = Field(default={}, exclude_if=lambda carried: not carried)
+    private_state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
 
     @property
     def ref(self) -> ContextRef:

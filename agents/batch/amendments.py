@@ -1,6 +1,6 @@
 """Amends a batch from a corrected or extended file: which lines to run, and which may already have effects.
 
-A line never changes its place in the batch, and lines that a file adds come last.
+A line never changes its position in the batch, and lines that a file adds come last.
 A line counts as executed if its effects may remain::
 
     id    in the batch    in the new file    what happens
@@ -83,8 +83,8 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
             f"batch {batch_id!r} would have {total:,} lines, but the limit is {MAX_LINES:,}: choose another --batch"
         )
     added = [
-        BatchItem(batch=batch_id, place=place, line=line, request=line.request_digest)
-        for place, line in enumerate(new_lines, start=len(before))
+        BatchItem(batch=batch_id, position=position, line=line, request=line.request_digest)
+        for position, line in enumerate(new_lines, start=len(before))
     ]
 
     lines = {line.id: line for line in file}

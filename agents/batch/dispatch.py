@@ -93,7 +93,7 @@ async def dispatch_lines(request: DispatchRequest) -> DispatchResponse:
     if any(change.new.is_requeued for change in ended):
         # Its row is not queued yet, so a later line of its user would pass it.
         slots = 0
-    queued = await batch.next_queued(slots, {change.new.place for change in ended})
+    queued = await batch.next_queued(slots, {change.new.position for change in ended})
     started = [ItemChange(item, item.started(batch.state.generation)) for item in queued]
     if changes := ended + started:
         await batch.save(changes)

@@ -82,7 +82,7 @@ async def read_snapshot(client: Client, batch_id: str, *lines: ColumnElement[boo
     return BatchSnapshot(
         stored,
         state.model_copy(update={"paused": state.paused or stopped}),
-        items=[*{item.place: item for item in (*stored.items, *current)}.values()],
+        items=[*{item.position: item for item in (*stored.items, *current)}.values()],
         waits={line.item.saga: line.wait for line in observed if line.wait},
         working=[line.item.saga for line in observed if line.is_open and not line.wait],
     )

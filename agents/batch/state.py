@@ -64,7 +64,7 @@ class BatchItem(FrozenModel):
 
     Attributes:
         batch: The batch's id.
-        place: Its position in the batch, from 0, which never changes.
+        position: Its index in the batch, from 0, which never changes.
         line: Its latest content.
         request: The ``request_digest`` with which it has run, or will run.
         attempt: The number of its last attempt; 0 before the first.
@@ -76,7 +76,7 @@ class BatchItem(FrozenModel):
     """
 
     batch: str
-    place: int
+    position: int
     line: BatchLine
     request: str
     attempt: int = 0

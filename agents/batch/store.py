@@ -96,8 +96,8 @@ class StoredBatch:
 
     def changes(self, items: Iterable[BatchItem]) -> list[ItemChange]:
         """Pair the items that are new or changed with what was read."""
-        before = {item.place: item for item in self.items}
-        return [ItemChange(before.get(item.place), item) for item in items if item != before.get(item.place)]
+        before = {item.position: item for item in self.items}
+        return [ItemChange(before.get(item.position), item) for item in items if item != before.get(item.position)]
 
     async def next_queued(self, count: int, ended: Collection[int]) -> list[BatchItem]:
         """Read the lines that are to start next, now that those at the places ``ended`` no longer run."""
@@ -106,7 +106,7 @@ class StoredBatch:
 
     async def unseal_items(self, rows: Iterable[jobs.StoredItem]) -> list[BatchItem]:
         """Decrypt rows of this batch."""
-        return await unseal_all(self.client, {self._location_of(row.place): row.body for row in rows}, BatchItem)
+        return await unseal_all(self.client, {self._location_of(row.position): row.body for row in rows}, BatchItem)
 
     async def save(
         self,
@@ -126,7 +126,7 @@ class StoredBatch:
             await self._create(state, changes, check)
             return state
 
-        rows = dict(zip((change.new.place for change in changes), await self._item_rows(changes), strict=True))
+        rows = dict(zip((change.new.position for change in changes), await self._item_rows(changes), strict=True))
 
         def swap(version: int, job: jobs.Columns, items: Sequence[jobs.Columns], connection: Connection) -> bool:
             if not connection.execute(update(JobRow).filter_by(id=self.key, version=version), job).rowcount:
@@ -140,7 +140,7 @@ class StoredBatch:
         while (latest.key, latest.state.commands) == (self.key, self.state.commands):
             state = command(latest.state.after(changes))
             job = await self._job_row(state, latest.version + 1)
-            items = [rows[change.new.place] for change in changes]
+            items = [rows[change.new.position] for change in changes]
             # An item and its saga's record that were written at once would miss each other: see ``mark_outdated``.
             if await database_of(self.client).write_between_appends(partial(swap, latest.version, job, items)):
                 return state
@@ -189,14 +189,14 @@ class StoredBatch:
         }
 
     async def _item_rows(self, changes: Sequence[ItemChange]) -> list[jobs.Columns]:
-        items = {self._location_of(item.place): item for _, item in changes}
+        items = {self._location_of(item.position): item for _, item in changes}
         bodies = await seal_all(self.client, items)
         return [*map(self._item_row, items.values(), bodies)]
 
     def _item_row(self, item: BatchItem, body: bytes) -> jobs.Columns:
         return {
             "job": self.key,
-            "place": item.place,
+            "position": item.position,
             "state": item.state,
             "account": item.line.user or "",
             "request": item.request,
@@ -206,8 +206,8 @@ class StoredBatch:
             "body": body,
         }
 
-    def _location_of(self, place: int) -> StorageLocation:
-        return StorageLocation("", "line of a batch", (self.key, place))
+    def _location_of(self, position: int) -> StorageLocation:
+        return StorageLocation("", "line of a batch", (self.key, position))
 
 
 def _not_yet_made(changes: Sequence[ItemChange], written: Sequence[BatchItem]) -> list[ItemChange]:
@@ -215,9 +215,9 @@ def _not_yet_made(changes: Sequence[ItemChange], written: Sequence[BatchItem]) -
 
     Raises ``_WriteConflict`` if that writer has changed one of the lines in another way.
     """
-    remaining = {change.new.place: change for change in changes}
+    remaining = {change.new.position: change for change in changes}
     for item in written:
-        if change := remaining.pop(item.place, None):
+        if change := remaining.pop(item.position, None):
             # A client that lacks the application's tools sees the same outcome without its money.
             own = change.new.model_copy(update={"outcomes": item.outcomes})
             if (own, change.new.state) != (item, item.state):

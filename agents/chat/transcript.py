@@ -91,7 +91,7 @@ class _WorkingContext:
             version=self.version,
             messages=tuple(self.messages),
             state=self.next_turn.thread.values,
-            carried=self.next_turn.model_dump(mode="json", exclude={"thread": {"values"}}),
+            private_state=self.next_turn.model_dump(mode="json", exclude={"thread": {"values"}}),
         )
 
 
@@ -222,7 +222,7 @@ async def _read(store: ConversationStore, session: str, tenant: str, ref: Contex
     if context is None:
         return None
 
-    next_turn = _NextTurnState.model_validate(context.carried)
+    next_turn = _NextTurnState.model_validate(context.private_state)
     thread = next_turn.thread.model_copy(update={"values": context.state})
     next_turn = next_turn.model_copy(update={"thread": thread})
     return _WorkingContext(session, tenant, context.version, context.messages, next_turn, stored=context)

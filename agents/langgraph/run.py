@@ -85,12 +85,12 @@ class WrappedGraphRun:
         self._thread = GraphThread.of(start.graph, start.config)
         # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
         own_thread = None if served else self._thread
-        if not (served or transaction.thread_id):
-            transaction.thread_id = own_thread.id if own_thread else _named_thread(start)
+        if not served:
+            transaction.threads.run_begins_on(own_thread.id if own_thread else _named_thread(start))
         transaction.graph_tools.use(start.graph)
 
         self._deduplicator = RequestDeduplicator(transaction, own_thread, start, undoes=options.on_fork == "undo")
-        if not owns and self._deduplicator.key not in {None, transaction.key}:
+        if not owns and self._deduplicator.key not in {None, transaction.request.key}:
             transaction.stop(ValueError("a saga has one idempotency_key: pass it to the transaction() around this run"))
 
         # Calls are found by their run's name, so all runs of a turn share one. ``SagaResolver`` renames a resumed run.
@@ -98,7 +98,7 @@ class WrappedGraphRun:
         self._root = TrackedGraphRun((), name, resumable=bool(served or own_thread))
         self._root.is_entrypoint = start.graph.output_channels == END
         self._taint_store = TaintStore(self._thread, transaction, self._root) if self._thread else None
-        transaction.save_reads = self._taint_store.save if self._taint_store else None
+        transaction.reads.save_with(self._taint_store.save if self._taint_store else None)
 
         self.tracker = TaskTracker(outer, options, self._root)
         self.scope = self.tracker.countermand_scope
@@ -157,7 +157,7 @@ class WrappedGraphRun:
     @property
     def _is_repeat(self) -> bool:
         """Whether the run, or the block around it, repeats a request or an answer that was delivered before."""
-        return self.transaction.original_outcome is not None
+        return self.transaction.request.original_outcome is not None
 
     @property
     def _must_pause(self) -> bool:
@@ -216,8 +216,8 @@ class WrappedGraphRun:
             await asyncio.sleep(min(pause, transaction.saga_client.start.lease.total_seconds() / 10))
             origin = await resolver.read_origin(caller)
 
-        if transaction.original_outcome:
-            self.repeated = await self._deduplicator.result_of(transaction.original_outcome, caller)
+        if transaction.request.original_outcome:
+            self.repeated = await self._deduplicator.result_of(transaction.request.original_outcome, caller)
         else:
             await self._take_over(caller)
 
@@ -320,7 +320,7 @@ class WrappedGraphRun:
         # Untrusted text concerns all later runs of the thread, whereas the ids that were read concern only this one.
         if self._taint_store and self._taint_store.lacks_taint:
             await self._taint_store.save(caller)
-        transaction.save_reads = None
+        transaction.reads.save_with(None)
         transaction.active_runs.discard(self)
         if self._has_paused:
             # A parallel task may have failed since ``save``, so evaluate the run's outcome again.

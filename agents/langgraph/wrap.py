@@ -313,8 +313,7 @@ class _SagaStream:
         if outer is None:
             outer = CallScope(self._wrapping.begin(options), options)
             if options.progress and "custom" in self._chunks.modes:
-                # With a set in place of None, the transaction reports each undo to the stream as it happens.
-                outer.transaction.shown_undos = set()
+                outer.transaction.progress.enable()
 
         results = cast("_SagaGraphMixin", self._graph).countermand_results
         context = self._options.get("context")
@@ -327,7 +326,7 @@ class _SagaStream:
         """The key in the config of a nested run, unless it has only inherited that of the outer run."""
         key = configured(self._graph, self._config, "idempotency_key")
         inherited = ensure_config().get("configurable", {}).get("idempotency_key")
-        return None if key in (None, inherited, outer.transaction.key) else str(key)
+        return None if key in (None, inherited, outer.transaction.request.key) else str(key)
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
         """Add the scope in which the graph's tools find their transaction, and a cache that holds no effects."""

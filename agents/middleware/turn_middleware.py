@@ -113,16 +113,11 @@ def _context_of(request: _Request) -> TurnContext:
 
 def _count_call(messages: Sequence[AnyMessage]) -> int:
     """Count a model call, and return its number within the turn."""
-    earlier = _responses_in_turn(messages)
+    responses = _responses_in_turn(messages)
     scope = current_scope()
     if not isinstance(scope, CallScope):
-        return earlier + 1
-    if earlier:
-        # The turn has begun before this call, and a summary may have replaced some of its answers. Otherwise this is
-        # the first call for a new message, and the count starts again.
-        earlier = max(earlier, scope.transaction.model_calls)
-    scope.transaction.model_calls = earlier + 1
-    return earlier + 1
+        return responses + 1
+    return scope.transaction.count_model_call(responses)
 
 
 def _responses_in_turn(messages: Sequence[AnyMessage]) -> int:

@@ -323,9 +323,9 @@ class ScriptedModel(OfflineModel):
             )
         step = self.steps[step_no - 1]
         self._check(where, step.expect, messages)
-        place = (step_no, messages[-1].id if messages else None)
-        if step.error and not (step.has_answer and place in self._raised):
-            self._raised.add(place)
+        position = (step_no, messages[-1].id if messages else None)
+        if step.error and not (step.has_answer and position in self._raised):
+            self._raised.add(position)
             raise ScriptedModelError(f"{where}: the model has failed with HTTP {step.error}", step.error)
 
         calls = [

@@ -704,7 +704,8 @@ class Countermand:
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
         transaction = Transaction(engine, options, lease=self._lease, resume_within=self._resume_within)
-        transaction.recorder = RunRecorder() if self.settings.record_runs else None
+        if self.settings.record_runs:
+            transaction.record_with(RunRecorder())
         return transaction
 
     async def _report_of_saga(self, saga_id: str, scope: Scope | UnsetScope) -> SagaReport:

@@ -70,7 +70,7 @@ class TransactionBlock:
     @property
     def is_repeat(self) -> bool:
         """Whether a block with the same ``idempotency_key`` has committed. Calls then return their recorded results."""
-        return self._transaction.original_outcome is not None
+        return self._transaction.request.original_outcome is not None
 
     @property
     def refusals(self) -> list[str]:
@@ -109,7 +109,8 @@ class TransactionBlock:
         # A repeat of a run must have the same input. A block has no input, so the constant "block" stands for it, and
         # the calls of a repeat are compared one by one instead.
         await transaction.claim(IdempotentRequest(key, transaction.engine.task_queue, principal, "block"), caller)
-        if transaction.original_outcome is not None and transaction.original_outcome.is_paused:
+        original_outcome = transaction.request.original_outcome
+        if original_outcome is not None and original_outcome.is_paused:
             raise CountermandError(
                 f"saga {self.id} of this key is interrupted: resume its run outside this block, or in a transaction() "
                 "without an idempotency_key"

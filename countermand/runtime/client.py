@@ -103,8 +103,8 @@ def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
     from countermand.runtime import databases  # noqa: PLC0415 - other clients start faster without SQL
 
     # These interceptors only carry the objects: a client has no other place for them.
-    carried = [ToolsetInterceptor(tools), databases.open_records(settings), databases.open_shared_database(settings)]
-    return SimplePlugin("countermand.Toolset", interceptors=carried)
+    carriers = [ToolsetInterceptor(tools), databases.open_records(settings), databases.open_shared_database(settings)]
+    return SimplePlugin("countermand.Toolset", interceptors=carriers)
 
 
 async def _check_database(client: Client, settings: Settings) -> None:

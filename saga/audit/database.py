@@ -271,13 +271,13 @@ class JobItemRow(LogTables):
 
     __tablename__ = "job_items"
     __table_args__ = (
-        Index("job_items_by_state", "job", "state", "place", "account"),
+        Index("job_items_by_state", "job", "state", "position", "account"),
         Index("job_items_by_version", "job", "version"),
         Index("job_items_outdated", "job", "may_be_outdated"),
     )
 
     job: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
-    place: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    position: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     version: Mapped[int]
     state: Mapped[str] = mapped_column(String(32))
     account: Mapped[str] = mapped_column(String(64))

@@ -89,7 +89,7 @@ class AuditFinding(FrozenModel):
     size: int | None = None
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The location in readable form."""
         parts = {
             "saga": self.saga,

@@ -23,7 +23,7 @@ RUNNING = "running"
 
 Columns = Mapping[str, object]
 
-STORED_ITEM = (JobItemRow.place, JobItemRow.account, JobItemRow.may_be_outdated, JobItemRow.body)
+STORED_ITEM = (JobItemRow.position, JobItemRow.account, JobItemRow.may_be_outdated, JobItemRow.body)
 StoredItem: TypeAlias = "Row[int, str, bool, bytes]"
 
 _RECORD_DIFFERS = exists().where(RecordRow.saga == JobItemRow.saga, RecordRow.state != JobItemRow.saga_state)
@@ -32,14 +32,14 @@ _MARK_OUTDATED = update(JobItemRow).where(_RECORD_DIFFERS).values(may_be_outdate
 # These are built once: they run for each item, and building a statement takes as long as running it.
 _MARK_BY_SAGA = _MARK_OUTDATED.where(JobItemRow.saga.in_(bindparam("sagas", expanding=True)))
 _MARK_BY_VERSION = _MARK_OUTDATED.filter_by(job=bindparam("of_job"), version=bindparam("of_version"))
-_DELETE_ITEM = delete(JobItemRow).filter_by(job=bindparam("job"), place=bindparam("place"))
+_DELETE_ITEM = delete(JobItemRow).filter_by(job=bindparam("job"), position=bindparam("position"))
 _FIND_JOB = select(JobRow).filter_by(namespace=bindparam("namespace"), name=bindparam("name"))
-_RUNNING_USERS = select(JobItemRow.place, JobItemRow.account).filter_by(job=bindparam("job"), state=RUNNING)
+_RUNNING_USERS = select(JobItemRow.position, JobItemRow.account).filter_by(job=bindparam("job"), state=RUNNING)
 _NEXT_ITEM = (
     select(*STORED_ITEM)
     .filter_by(job=bindparam("job"), state=QUEUED)
-    .where(JobItemRow.place > bindparam("after"), JobItemRow.account.not_in(bindparam("busy", expanding=True)))
-    .order_by(JobItemRow.place)
+    .where(JobItemRow.position > bindparam("after"), JobItemRow.account.not_in(bindparam("busy", expanding=True)))
+    .order_by(JobItemRow.position)
     .limit(1)
 )
 
@@ -106,16 +106,16 @@ def mark_outdated(sagas: Collection[str], connection: Connection) -> None:
 def next_items(job: int, count: int, ended: Collection[int], connection: Connection) -> list[StoredItem]:
     """Return the first queued items, such that no user would have two running.
 
-    ``ended`` has the places of the items that no longer run, although their rows say so.
+    ``ended`` has the positions of the items that no longer run, although their rows say so.
     """
-    busy = {user for place, user in connection.execute(_RUNNING_USERS, {"job": job}) if place not in ended}
+    busy = {user for position, user in connection.execute(_RUNNING_USERS, {"job": job}) if position not in ended}
     items: list[StoredItem] = []
-    place = -1
+    position = -1
     for _ in range(count):
-        row = connection.execute(_NEXT_ITEM, {"job": job, "after": place, "busy": [*busy - {""}]}).first()
+        row = connection.execute(_NEXT_ITEM, {"job": job, "after": position, "busy": [*busy - {""}]}).first()
         if row is None:
             break
-        place = row.place
+        position = row.position
         busy.add(row.account)
         items.append(row)
     return items

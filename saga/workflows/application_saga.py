@@ -87,7 +87,7 @@ class ApplicationSaga:
             keeps_calls=self._keeps_calls,
         )
         self._guard = PolicyGuard(self._saga, start.policy, served_tools(), start.earlier)
-        self._guard.spending.inherited = start.carried
+        self._guard.spending.inherited = start.inherited_spending
         self._models = ModelCallLog(self._saga.journal, start.agent)
         self._lease = ClientLease(start.lease, start.holder)
         self._calls = ClientCallTable()
@@ -152,7 +152,7 @@ class ApplicationSaga:
     async def call(self, request: CallRequest) -> SagaReply:
         """Run one tool call as a step."""
         self._record(request)
-        self._apply_state_delta(request.notes)
+        self._apply_state_delta(request.state_delta)
         return await self._answer(request)
 
     @call.validator
@@ -198,7 +198,9 @@ class ApplicationSaga:
     def _has_reached_pivot(self) -> bool:
         """Whether an irreversible call is made or under way, in this saga or in the one whose run it finishes."""
         launched = [step for step in self._saga.steps if step.scheduling.task is not None]
-        return bool(self._start.carried.calls) or any(step.irreversible and step.may_be_in_effect for step in launched)
+        return bool(self._start.inherited_spending.calls) or any(
+            step.irreversible and step.may_be_in_effect for step in launched
+        )
 
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
@@ -223,7 +225,7 @@ class ApplicationSaga:
         # A signal can't be rejected. The model calls of a replaced client count, and the rest is ignored.
         if not self._is_current(pause):
             return
-        self._apply_state_delta(pause.notes)
+        self._apply_state_delta(pause.state_delta)
         self._learn(pause.seen)
         self._lease.pause(pause.deadline, for_message=pause.for_message)
         if pause.deadline is not None:
@@ -255,7 +257,7 @@ class ApplicationSaga:
         """Return the client state and finished calls, as ``resume`` does. Works after the saga has ended too."""
         is_open = not self._is_over()
         return ResumeState(
-            notes=self._client_state,
+            client_state=self._client_state,
             done=self._calls.done(),
             spent=tuple(self._guard.spending.expenses()),
             principal=self._start.principal,
@@ -344,7 +346,7 @@ class ApplicationSaga:
             report=report,
             session=self._guard.session_state(),
             # After a stop past the pivot, another saga may finish the run, under the same limits.
-            carried=self._guard.spending.for_successor() if can_go_forward(report) else InheritedSpending(),
+            spending_to_inherit=self._guard.spending.for_successor() if can_go_forward(report) else InheritedSpending(),
             answer=self._end.answer if self._end and self._end.commit else {},
             repeated=repeated_steps(self._saga.steps),
         )

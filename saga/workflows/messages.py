@@ -52,6 +52,8 @@ TAKEN_OVER = "TakenOver"
 RUN_IN_PROGRESS = "RunInProgress"
 """The type of the error with which a saga rejects a request that has to wait for the holder of its lease."""
 
+_OptionalSpending = Annotated[InheritedSpending, Field(exclude_if=lambda spending: not spending.calls)]
+
 
 class ApplicationSagaInput(FrozenModel):
     """The start input of an ``ApplicationSaga``: its lease, policy, principal and options.
@@ -61,7 +63,7 @@ class ApplicationSagaInput(FrozenModel):
         agent: The client's name in steps and in the audit log.
         thread: The thread of the graph that it runs, by which it can be chosen for a revocation.
         earlier: What the client's earlier transactions did.
-        carried: If this saga finishes the run of one that stopped after its pivot, that saga's calls and expenses.
+        inherited_spending: The calls and expenses of a saga that stopped after its pivot, whose run this one finishes.
         rollback: What undoes its finished calls.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
         holder: The token of the client that starts the saga, and so holds its lease.
@@ -75,7 +77,7 @@ class ApplicationSagaInput(FrozenModel):
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionPolicyState = Field(default_factory=SessionPolicyState)
-    carried: InheritedSpending = Field(default=InheritedSpending(), exclude_if=lambda carried: not carried.calls)
+    inherited_spending: _OptionalSpending = InheritedSpending()
     options: SagaOptions = SagaOptions()
     rollback: RollbackMode = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     client: ClientNumber = 0
@@ -229,7 +231,7 @@ class CallRequest(ClientRequest):
     approved: bool | None = None
     question: str = Field(default="", exclude_if=not_)
     details: CallDetails
-    notes: ClientStateDelta = ClientStateDelta()
+    state_delta: ClientStateDelta = ClientStateDelta()
 
     @field_serializer("details")
     def _without_defaults(self, details: CallDetails) -> JsonObject:
@@ -252,11 +254,14 @@ class EndRequest(ClientRequest):
 
 
 class TransactionResult(FrozenModel):
-    """How a transaction ended, and the state for the client's next one; ``carried`` if that may finish its run."""
+    """How a transaction ended, and the state for the client's next one.
+
+    ``spending_to_inherit`` is set if it stopped after its pivot, so that the next one may finish its run.
+    """
 
     report: SagaReport
     session: SessionPolicyState
-    carried: InheritedSpending = Field(default=InheritedSpending(), exclude_if=lambda carried: not carried.calls)
+    spending_to_inherit: _OptionalSpending = InheritedSpending()
     answer: JsonObject = Field(default={}, exclude_if=not_)
     repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_)
 
@@ -282,7 +287,7 @@ class PauseRequest(ClientRequest):
     ``for_message``: the client's run has ended, and the next run may continue the transaction.
     """
 
-    notes: ClientStateDelta = ClientStateDelta()
+    state_delta: ClientStateDelta = ClientStateDelta()
     seen: SessionPolicyState
     deadline: timedelta | None = None
     for_message: bool = False
@@ -306,7 +311,7 @@ class ResumeState(FrozenModel):
     ``spent`` has the prices of the saga's calls that count against limits.
     """
 
-    notes: JsonObject = Field(default={})
+    client_state: JsonObject = Field(default={})
     done: tuple[str, ...] = ()
     spent: tuple[StepExpense, ...] = Field(default=(), exclude_if=not_)
     principal: Principal = Principal()

@@ -298,12 +298,9 @@ class _ServedGraphRun:
         start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
         transaction = wrapping.begin(options)
         if deferred:
-            transaction.switch_to(DeferredSagaClient(transaction.engine, deferred, start))
+            transaction.serve_turn(DeferredSagaClient(transaction.engine, deferred, start), self._served)
         else:
-            transaction.switch_to(SagaClient(transaction.engine, self._workflow.id, start))
-        transaction.saga_client.mark_started()
-        transaction.earlier = start.earlier
-        transaction.served = self._served
+            transaction.serve_turn(SagaClient(transaction.engine, self._workflow.id, start), self._served)
         return transaction
 
     async def _cached_checkpoint(self) -> CachedCheckpoint | None:
@@ -367,7 +364,7 @@ class _ServedGraphRun:
         is_first_run_of_saga = given.client <= 1
         if not is_first_run_of_saga:
             await self._load_progress()
-        await self._transaction.residual_effects.add(activity.client(), self._turn.unresolved_sagas)
+        await self._transaction.earlier.residual_effects.add(activity.client(), self._turn.unresolved_sagas)
         self._check_tools()
 
         error = await self._stream(graph_input)
@@ -405,8 +402,8 @@ class _ServedGraphRun:
         if not self._served.continues:
             # ``WrappedGraphRun`` checks a run that continues, together with its nodes.
             check_tools(transaction.call_log, transaction.graph_tools)
-        transaction.residual_effects.tools.update(map(name_index.current_name, self._turn.remaining_tools))
-        ask_for_changed_tools(transaction.residual_effects, transaction.call_log, transaction.graph_tools)
+        transaction.earlier.residual_effects.tools.update(map(name_index.current_name, self._turn.remaining_tools))
+        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.call_log, transaction.graph_tools)
 
     async def _load_progress(self) -> None:
         """Load what earlier runs have stored in the saga, so that their calls are not made again."""

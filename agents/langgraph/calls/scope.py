@@ -26,11 +26,11 @@ from countermand.agents.langgraph.calls.step_call import StepCall
 from countermand.agents.langgraph.calls.task_context import CompositeCall, TaskContext
 from countermand.agents.langgraph.calls.tool_runner import running_tool
 from countermand.agents.langgraph.deduplication.call_record import CallSite
-from countermand.agents.langgraph.options import TransactionOptions, nest
+from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
-from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller, is_on_loop
+from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, is_on_loop
 from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool_spec import ToolSpec
@@ -111,7 +111,7 @@ class CallScope:
         try:
             if transaction.served:
                 options.check_servable()
-            transaction.options = nest(options, self._all_options(), in_graph=in_graph, fixed=transaction.fixed_options)
+            transaction.add_options(options, self._all_options(), in_graph=in_graph)
         except CountermandError as conflict:
             transaction.stop(conflict)
 
@@ -136,7 +136,7 @@ class CallScope:
         try:
             return self._call(self._watched(invocation))
         finally:
-            save = self._save_after(invocation)
+            save = self.transaction.reads.save_after(invocation.tool.declaration)
             # On an event loop, an async checkpointer's blocking methods would wait for that very loop.
             if save and not is_on_loop():
                 SyncCaller(self.transaction.engine.submit, save).wait()
@@ -146,7 +146,7 @@ class CallScope:
         try:
             return await self._acall(self._watched(invocation))
         finally:
-            if save := self._save_after(invocation):
+            if save := self.transaction.reads.save_after(invocation.tool.declaration):
                 await AsyncCaller(self.transaction.engine.submit, save).wait()
 
     def _call(self, invocation: ToolInvocation) -> object:
@@ -168,16 +168,6 @@ class CallScope:
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
-
-    def _save_after(self, invocation: ToolInvocation) -> EngineWork[None] | None:
-        """Return how to store what the policy has learned from a call, if that must precede the next checkpoint.
-
-        After a crash, the graph would otherwise continue with a result that the policy knows nothing of.
-        """
-        taints_run = invocation.tool.declaration.untrusted_output
-        if self.transaction.reads.has_unsaved_ids or taints_run:
-            return self.transaction.save_reads
-        return None
 
     def composite_call(
         self, tool: CompositeTool, args: JsonObject, call_id: str | None, run_id: UUID
@@ -387,7 +377,7 @@ class CallScope:
         # ask it about each: a thread stores its taint, so only a later run of a served turn has to.
         saga_client = self.transaction.saga_client
         saga_may_know_more = saga_client.started if tool.sensitive else saga_client.start.client > 1
-        may_have_read_untrusted = seen.tainted or self.transaction.earlier.tainted or saga_may_know_more
+        may_have_read_untrusted = seen.tainted or self.transaction.earlier.policy_state.tainted or saga_may_know_more
         return may_have_read_untrusted and bool(untrusted_values(tool, args, seen.passages))
 
 

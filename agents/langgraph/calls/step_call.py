@@ -236,12 +236,12 @@ class StepCall:
             # The run is a replay or a fork, and an earlier saga has made this call.
             self._reply = await transaction.saga(record.committed_in).result(record.identity)
             return
-        if transaction.original_outcome is not None:
+        if original_outcome := transaction.request.original_outcome:
             # The run repeats a request with an idempotency key.
-            self._reply = transaction.original_outcome.reply_to(self._tool, recorded_arguments(self._invocation))
+            self._reply = original_outcome.reply_to(self._tool, recorded_arguments(self._invocation))
             return
 
-        await transaction.mark_threads(caller)
+        await transaction.threads.mark(caller)
         await transaction.engine.client()
         while not caller.left:
             reply = await self._send_or_refuse(caller)
@@ -391,10 +391,10 @@ class StepCall:
         self._code.context.thread = None if dispatcher.detached else thread
         with transaction.call_log.sending() as state_delta:
             call = transaction.saga_client.call(
-                request.model_copy(update={"notes": state_delta}), dispatcher, transaction.decisions
+                request.model_copy(update={"state_delta": state_delta}), dispatcher, transaction.decisions
             )
             # If the tool fails, the saga may recover or roll back before it replies.
-            reply = await transaction.showing_progress(call, caller, is_delayed=lambda: dispatcher.is_delayed)
+            reply = await transaction.progress.show_during(call, caller, is_delayed=lambda: dispatcher.is_delayed)
 
         if self._code.resume_values.indexes:
             # The tool called ``interrupt()``. A repeat doesn't run the tool, and must skip its resume values.
@@ -414,7 +414,7 @@ class StepCall:
         transaction = self._transaction
         record = self._record
         # An earlier saga of the thread may have made this very call, and failed to undo it.
-        if refusal := transaction.residual_effects.why_not(self._tool.name, args):
+        if refusal := transaction.earlier.residual_effects.why_not(self._tool.name, args):
             self._repeats_residual = True
             raise PolicyRefused(REPEAT, refusal)
 
@@ -455,7 +455,7 @@ class StepCall:
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served) and await self._is_workers_tool()
         # A fork has left an effect of this tool in place. A person decides whether the call repeats it.
-        may_repeat_residual = transaction.residual_effects.may_be_repeated_by(self._tool)
+        may_repeat_residual = transaction.earlier.residual_effects.may_be_repeated_by(self._tool)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)

@@ -43,10 +43,11 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
+from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
 from countermand.saga.recovery.residuals_client import awaits_decision
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
-from countermand.saga.workflows.messages import ApplicationSagaInput, SagaReply
+from countermand.saga.workflows.messages import ApplicationSagaInput, SagaReply, TransactionResult
 from countermand.tools import name_index
 
 
@@ -94,6 +95,34 @@ class OriginalRequestOutcome:
         if self._has_repeated_effect and has_left_out_call:
             return IdempotencyError(self.key)
         return None
+
+
+@dataclass
+class KeyedRequest:
+    """What a transaction knows of other deliveries of its request.
+
+    Attributes:
+        key: The idempotency key that the transaction has claimed, if any.
+        original_outcome: If this delivery is a repeat, the outcome of the first. The transaction then makes no call.
+        answer: What a later delivery will get.
+    """
+
+    key: str | None = None
+    original_outcome: OriginalRequestOutcome | None = None
+    answer: JsonObject = field(default_factory=JsonObject)
+
+    def claimed(self, key: str, original_outcome: OriginalRequestOutcome | None) -> None:
+        """Record the claim of a key, with the outcome of its first delivery unless this one is the first."""
+        self.key = key
+        self.original_outcome = original_outcome
+
+    def repeats(self, original_outcome: OriginalRequestOutcome | None) -> None:
+        """Record whether the request is an answer to an interrupt that an earlier run has used."""
+        self.original_outcome = original_outcome
+
+    def answered(self, answer: JsonObject) -> None:
+        """Record the run's output, which the commit stores."""
+        self.answer = answer
 
 
 async def claim(
@@ -319,3 +348,28 @@ class ResidualEffects:
             if _is_call(step, tool, args):
                 return f"an equal request may still be in effect, and is being checked as {step.call.saga_id}"
         return ""
+
+
+@dataclass
+class EarlierSagas:
+    """What a thread's earlier sagas leave to its next one.
+
+    Attributes:
+        policy_state: What they have spent and read.
+        residual_effects: The effects that they have failed to undo, and which must not be made again.
+        inherited_spending: If the next saga finishes the run of one that has stopped after its pivot, the calls and
+            expenses of that one.
+    """
+
+    policy_state: SessionPolicyState = field(default_factory=SessionPolicyState)
+    residual_effects: ResidualEffects = field(default_factory=ResidualEffects)
+    inherited_spending: InheritedSpending = field(default_factory=InheritedSpending)
+
+    def inherit(self, policy_state: SessionPolicyState) -> None:
+        """Add what one more saga has spent and read."""
+        self.policy_state = self.policy_state.merged(policy_state)
+
+    def finish_run_of(self, stopped: TransactionResult) -> None:
+        """Take over from a saga that has stopped after its pivot."""
+        self.inherit(stopped.session)
+        self.inherited_spending = stopped.spending_to_inherit.renamed(name_index.new_names())

@@ -199,7 +199,7 @@ class CallLog:
             committed_in: The saga's id, if it has committed and its run is replayed. Only successful calls are loaded.
             finishes: The saga's id, if it stopped after its pivot and this transaction completes its run.
         """
-        state = dict(progress.notes)
+        state = dict(progress.client_state)
         self._runs = _GraphRunsState.model_validate(state.pop(_RUNS, {}))
         requested_outcome = RequestedOutcome.model_validate(state.pop(DECISION, {}))
         continues_kept = bool(state.pop(CONTINUES_KEPT, False))
@@ -251,7 +251,7 @@ class CallLog:
         Unlike a replay, the new run has to account for those effects, and to finish what was unfinished.
         """
         self.load(progress, committed_in=saga_id)
-        self.unfinished.load(progress.notes.get(_UNFINISHED, {}))
+        self.unfinished.load(progress.client_state.get(_UNFINISHED, {}))
         self.continues_kept = True
 
     def offer(self, progress: ResumeState, saga_id: str) -> None:

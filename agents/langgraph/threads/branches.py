@@ -289,7 +289,7 @@ class ForkHandler:
             progress = await transaction.saga(saga_id).progress()
             if progress is None or progress.ended is None:
                 continue
-            transaction.inherit(SessionPolicyState(spent=progress.ended.session.spent))
+            transaction.earlier.inherit(SessionPolicyState(spent=progress.ended.session.spent))
             # An equal call of the new run then gets the recorded result, unless that result is another user's.
             if progress.principal == self.principal and not self._spans_runs:
                 transaction.call_log.offer(progress, saga_id)

@@ -47,7 +47,7 @@ async def check_session_limit(
         return
     by_saga = await spent_on(thread, transaction, caller, since=since)
     own = by_saga.get(transaction.saga_client.id, ())
-    session = transaction.earlier.merged(spent_by_others(by_saga, transaction.saga_client.id))
+    session = transaction.earlier.policy_state.merged(spent_by_others(by_saga, transaction.saga_client.id))
     # An expense of this saga that ``earlier`` has too must not count twice.
     others = [expense for expense in session.spent if expense not in own]
     try:

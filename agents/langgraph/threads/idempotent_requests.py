@@ -114,9 +114,9 @@ class RequestDeduplicator:
             if origin and origin.saga_ref.has_ended_turn:
                 self.resumed_by.append(_name_of_message(request))
 
-        if transaction.original_outcome is None:
+        if transaction.request.original_outcome is None:
             return None
-        return await self.result_of(transaction.original_outcome, caller)
+        return await self.result_of(transaction.request.original_outcome, caller)
 
     async def remember_answer(self, caller: WaitingCaller) -> None:
         """Store the names of an input that the thread has accepted. One that it has refused may be sent again.
@@ -135,7 +135,8 @@ class RequestDeduplicator:
         if not self._transaction.saga_client.id.startswith(REQUEST):
             return
         state = _as_state(output, self._start.output_keys)
-        self._transaction.answer = await caller.call(self._start.results.kept, None, state, self._thread_id)
+        answer = await caller.call(self._start.results.kept, None, state, self._thread_id)
+        self._transaction.request.answered(answer)
 
     @property
     def _thread_id(self) -> str | None:
@@ -199,7 +200,7 @@ class RequestDeduplicator:
 
         # The answer is a repeat. With ``first`` set, the graph does not run, and the caller gets the earlier result.
         first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
-        transaction.original_outcome = OriginalRequestOutcome(names[0], first.report if first else None, {}, [])
+        transaction.request.repeats(OriginalRequestOutcome(names[0], first.report if first else None, {}, []))
 
     async def _name_answer(
         self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller

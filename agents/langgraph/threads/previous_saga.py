@@ -55,7 +55,6 @@ from countermand.saga.recovery.residuals_client import awaits_decision
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.workflows.messages import ResumeState, TransactionResult
-from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import error_in
 
 _NEW_INPUT = RollbackCause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
@@ -148,21 +147,21 @@ async def _continue_or_end(transaction: Transaction, saga_ref: CheckpointSagaRef
     if saga_ref.may_stay_open and not transaction.saga_client.started and await remote.progress_if_awaiting_message():
         progress = await remote.resume(force=False)
         if progress is not None and progress.awaits_message:
-            transaction.inherit(saga_ref.earlier)
+            transaction.earlier.inherit(saga_ref.earlier)
             await _adopt(transaction, remote, progress)
             return []
 
     reports: list[SagaReport] = []
     while ended := await remote.end(_NEW_INPUT):
         reports.append(ended.report)
-        transaction.inherit(ended.session)
+        transaction.earlier.inherit(ended.session)
         if not keeps_calls(ended.report):
             break
         # The run of a kept saga may have been resumed in another saga, which has written no checkpoint yet.
         remote = transaction.saga(continuation_of(remote.id))
     if not reports:
         # The last run had no saga, so only its saga ref says what the thread has spent and read.
-        transaction.inherit(saga_ref.earlier)
+        transaction.earlier.inherit(saga_ref.earlier)
     return reports
 
 
@@ -190,7 +189,7 @@ async def resume(transaction: Transaction, origin: StartingCheckpoint) -> Checkp
 
     remote = transaction.saga(saga_ref.saga)
     progress = await remote.resume(force=not origin.is_answered)
-    transaction.inherit(saga_ref.earlier)
+    transaction.earlier.inherit(saga_ref.earlier)
     if progress is None:
         return await _resume_without_saga(transaction, origin)
     if progress.ended is None:
@@ -246,7 +245,7 @@ async def _resume_ended(
         report = await _current_report(transaction, saga_ref.saga)
 
     if report.state in LASTING and not _has_dropped_calls(progress):
-        transaction.inherit(ended.session)
+        transaction.earlier.inherit(ended.session)
         origin = origin.with_saga_ref(committed=without_repeats(*saga_ref.committed, saga_ref.saga))
         return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
 
@@ -315,8 +314,7 @@ async def _go_forward(
         return await resume(transaction, origin.with_saga_ref(saga=rest.id, finishes=saga_ref.saga))
 
     transaction.switch_to(rest)
-    transaction.inherit(ended.session)
-    transaction.inherited_spending = ended.carried.renamed(name_index.new_names())
+    transaction.earlier.finish_run_of(ended)
     transaction.call_log.load(progress, finishes=saga_ref.saga)
     transaction.continue_for(progress.principal)
     return saga_ref.model_copy(update={"unresolved": without_repeats(*saga_ref.unresolved, saga_ref.saga)})

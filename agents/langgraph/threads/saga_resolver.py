@@ -146,7 +146,7 @@ class SagaResolver:
     async def join(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
         """Continue or end the saga of the thread's checkpoint, and give the transaction what the thread knows.
 
-        If the input repeats an earlier answer, this only sets ``transaction.original_outcome``.
+        If the input repeats an earlier answer, this only sets ``transaction.request.original_outcome``.
 
         Raises:
             CountermandError: The run can't take place. This includes ``SagaRolledBack`` and ``IncompatibleRelease``.
@@ -154,10 +154,10 @@ class SagaResolver:
         """
         transaction = self._transaction
         if origin and self._is_resuming:
-            transaction.original_outcome = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga)
+            transaction.request.repeats(await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga))
             self.input = self.claim.input
         await self._deduplicator.remember_answer(caller)
-        if transaction.original_outcome:
+        if transaction.request.original_outcome:
             return
 
         fork = await self._leave_branches(origin, caller)
@@ -182,10 +182,10 @@ class SagaResolver:
         if origin and self._has_own_saga_at(origin):
             await self.thread.revise_saga_ref(origin, saga_ref, {}, caller)
         await self._guard_remaining_effects(saga_ref)
-        if transaction.key is not None and transaction.earlier != SessionPolicyState():
+        if transaction.request.key is not None and transaction.earlier.policy_state != SessionPolicyState():
             # The key has started the saga before the thread was read, so its policy lacks the thread's past. A
             # ``PauseRequest`` without a deadline only delivers that, and pauses nothing.
-            await transaction.saga_client.pause(PauseRequest(seen=transaction.earlier))
+            await transaction.saga_client.pause(PauseRequest(seen=transaction.earlier.policy_state))
 
     def _has_own_saga_at(self, origin: StartingCheckpoint) -> bool:
         """Whether the run continues a pause with another saga, which may begin before any checkpoint names it."""
@@ -282,7 +282,7 @@ class SagaResolver:
         if not (session_limit(transaction).is_set and self._may_meet_saga):
             return
         by_saga = await spent_on(self.thread, transaction, caller, since=origin.saga_ref.since, until=self.thread.start)
-        transaction.inherit(spent_by_others(by_saga, origin.saga_ref.saga))
+        transaction.earlier.inherit(spent_by_others(by_saga, origin.saga_ref.saga))
 
     # The thread's last saga.
 
@@ -345,7 +345,7 @@ class SagaResolver:
         """End the thread's last saga, and add notices of what was undone. Returns the updated saga ref."""
         transaction = self._transaction
         if not self._may_meet_saga:
-            transaction.inherit(origin.saga_ref.earlier)
+            transaction.earlier.inherit(origin.saga_ref.earlier)
             return origin.saga_ref
 
         if origin.saga_ref.may_stay_open:
@@ -429,7 +429,7 @@ class SagaResolver:
             else:
                 # That saga has not begun. With its id, runs that resume the checkpoint at the same time share it.
                 transaction.switch_to(transaction.saga(saga_ref.saga))
-                transaction.inherit(saga_ref.earlier)
+                transaction.earlier.inherit(saga_ref.earlier)
         transaction.call_log.load_earlier_turns(origin.earlier_calls)
         self._tracker.completion.settled_calls = saga_ref.settled_calls
         await self._taint_store.load_ids(caller)
@@ -479,11 +479,11 @@ class SagaResolver:
     async def _load_taint(self, caller: WaitingCaller) -> None:
         """Tell the policy if a run on any branch of the thread has read untrusted text."""
         transaction = self._transaction
-        may_be_tainted_unnoticed = self.thread.start and not transaction.earlier.tainted
+        may_be_tainted_unnoticed = self.thread.start and not transaction.earlier.policy_state.tainted
         if may_be_tainted_unnoticed and await self._taint_store.is_tainted(caller):
-            transaction.inherit(SessionPolicyState(tainted=True))
+            transaction.earlier.inherit(SessionPolicyState(tainted=True))
         # The saga ref passes a known taint on to later runs.
-        self._taint_store.knows_taint = transaction.earlier.tainted
+        self._taint_store.knows_taint = transaction.earlier.policy_state.tainted
 
     async def _report_end_to_thread(
         self, origin: StartingCheckpoint | None, fork: ForkHandler, caller: WaitingCaller
@@ -500,7 +500,7 @@ class SagaResolver:
         # By then the run has written checkpoints of its own, and a notice belongs after the newest.
         head = replace(thread, checkpoint_id=None)
         self.updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
-        transaction.threads[id(thread.graph.checkpointer), thread.id] = self.updater
+        transaction.threads.observers[id(thread.graph.checkpointer), thread.id] = self.updater
         # Otherwise the transaction marks its threads when it starts its saga.
         if transaction.saga_client.started:
             await self.updater.mark(caller)
@@ -516,7 +516,7 @@ class SagaResolver:
             saga=transaction.saga_client.id,
             run=self._tracker.root.name,
             # ``owned`` has the ids that tools have returned. The next run finds those in the thread's messages.
-            earlier=transaction.earlier.model_copy(update={"owned": ()}),
+            earlier=transaction.earlier.policy_state.model_copy(update={"owned": ()}),
             may_stay_open=transaction.options.keep_open is not None,
             committed=without_repeats(*before.committed, *fork.committed)[-REMEMBERED:],
             unresolved=without_repeats(*before.unresolved, *left_unresolved),
@@ -532,12 +532,12 @@ class SagaResolver:
         """Keep the run from repeating an effect that a fork or an unfinished rollback has left in place."""
         transaction = self._transaction
         # Any call of these tools needs an approval.
-        transaction.residual_effects.tools.update(map(name_index.current_name, saga_ref.asks))
+        transaction.earlier.residual_effects.tools.update(map(name_index.current_name, saga_ref.asks))
         # The effects of the saga that this run finishes are its own.
         unresolved = set(saga_ref.unresolved) - {saga_ref.finishes}
         if unresolved:
-            await transaction.residual_effects.add(await transaction.engine.client(), unresolved)
-        ask_for_changed_tools(transaction.residual_effects, transaction.call_log, transaction.graph_tools)
+            await transaction.earlier.residual_effects.add(await transaction.engine.client(), unresolved)
+        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.call_log, transaction.graph_tools)
 
 
 def report_event(report: SagaReport) -> JsonObject:

@@ -609,7 +609,9 @@ class TaskTracker(GraphCallbackHandler):
         if outer is None:
             return
         # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
-        self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
+        self._transaction.reads.scan(
+            graph.messages, of_user=False, tainted=self._transaction.earlier.policy_state.tainted
+        )
 
         has_own_thread = graph.name.startswith(DETACHED)
         is_interrupted = isinstance(error, GraphInterrupt)

@@ -71,8 +71,8 @@ async def _finish(transaction: Transaction, error: BaseException | None, caller:
 
     if _is_left_to_next_run(transaction):
         return finished
-    if transaction.original_outcome is not None:
-        return transaction.finish(_outcome_of_repeat(transaction.original_outcome, failure))
+    if transaction.request.original_outcome is not None:
+        return transaction.finish(_outcome_of_repeat(transaction.request.original_outcome, failure))
 
     # A block may contain several graph runs. If one of them is still active, the block has ended too early to pause.
     was_interrupted = bool(transaction.call_log.paused) and not transaction.active_runs
@@ -147,14 +147,14 @@ async def _end_saga(
     # An idempotency key starts the saga before any call. If the run then fails without having made a call, its caller
     # gets what it would have got without a key: no report.
     is_unused = False
-    if cause is not None and transaction.key is not None and has_nothing_to_report:
+    if cause is not None and transaction.request.key is not None and has_nothing_to_report:
         is_unused = True
         cause = cause.model_copy(update={"kind": CauseKind.NO_EFFECT})
 
     if saga_client.started and saga_client.ended is None:
         await _send_end(transaction, cause, error, caller)
     if saga_client.ended is not None:
-        transaction.show_undos(saga_client.ended.report, caller)
+        transaction.progress.show_undos(saga_client.ended.report, caller)
         return None if is_unused else saga_client.ended.report
 
     # Temporal has no report. If the caller gets an error anyway, it needs none, except to learn of a failed check.
@@ -185,9 +185,9 @@ async def _send_end(
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
             ending = saga_client.end(
-                cause, transaction.answer, decisions, replacements_in(transaction.call_log.records)
+                cause, transaction.request.answer, decisions, replacements_in(transaction.call_log.records)
             )
-            await transaction.showing_progress(ending, caller, is_delayed=lambda: cause is not None)
+            await transaction.progress.show_during(ending, caller, is_delayed=lambda: cause is not None)
     except CountermandError as problem:
         if error is None or isinstance(error, Exception):
             # Raised in place of the run's own error, which would not say that effects may remain.
@@ -239,7 +239,7 @@ async def _inform_threads(transaction: Transaction, finished: TransactionFinishe
     """Add the outcome to the transaction's conversations. Otherwise a model would still say that the effects exist."""
     # This matters most after a cancellation, when the caller has left.
     caller.continues_after_leaving = True
-    for thread in transaction.threads.values():
+    for thread in transaction.threads.observers.values():
         try:
             await thread.learn(finished, caller)
         except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
@@ -394,4 +394,4 @@ def _why_all_or_none_fails(transaction: Transaction) -> RollbackCause | None:
     """
     if transaction.saga_client.started:
         return None
-    return why_incomplete(transaction.options.policy or Policy(), transaction.inherited_spending.tools)
+    return why_incomplete(transaction.options.policy or Policy(), transaction.earlier.inherited_spending.tools)

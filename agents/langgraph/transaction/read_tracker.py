@@ -22,6 +22,7 @@ from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
 
 from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.saga.client.loop_bridge import EngineWork
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
@@ -73,6 +74,7 @@ class ReadTracker:
         self._passages: list[SourcedText] = []
         # Results become passages only when a call has sensitive arguments.
         self._unsplit = deque[_UnscannedResult]()
+        self._save: EngineWork[None] | None = None
         self._lock = threading.RLock()
 
     @property
@@ -111,6 +113,17 @@ class ReadTracker:
         if not in_thread and any(id_ not in self._owned for id_ in returned):
             self.has_unsaved_ids = True
         self._owned.update(dict.fromkeys(returned))
+
+    def save_with(self, save: EngineWork[None] | None) -> None:
+        """Set the function that stores the taint and the ids in a thread; None while no graph with a thread runs."""
+        self._save = save
+
+    def save_after(self, tool: ToolSpec) -> EngineWork[None] | None:
+        """Return how to store what a call of this tool has taught the policy, if that must precede the next checkpoint.
+
+        After a crash, the graph would otherwise continue with a result that the policy knows nothing of.
+        """
+        return self._save if self.has_unsaved_ids or tool.untrusted_output else None
 
     def dump_ids(self) -> list[str]:
         """The ids that tools have returned, for the process that continues the run."""

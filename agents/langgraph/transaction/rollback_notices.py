@@ -59,7 +59,7 @@ class OutcomeTexts(NamedTuple):
 async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
     """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
     principal = transaction.saga_client.start.principal
-    request = NoticeRequest(report=report, principal=principal, thread_id=transaction.thread_id, earlier=earlier)
+    request = NoticeRequest(report=report, principal=principal, thread_id=transaction.threads.first_id, earlier=earlier)
     # A run without a step may never have connected.
     steps, tools = await read_steps(await transaction.engine.client(), report) if report.steps else ([], Toolset())
     # The customer of a served run reads the notice of its turn, which ``GraphHost`` writes.

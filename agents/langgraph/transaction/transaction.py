@@ -11,10 +11,9 @@ object. Many runs only read, so nothing is sent to Temporal before it is needed:
 The coroutines run on the engine's loop.
 """
 
-import asyncio
 import logging
 import uuid
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -25,20 +24,20 @@ from langgraph.runtime import get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.agents.langgraph.approvals import TextApprovalPrompt
-from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, ResidualEffects, claim
+from countermand.agents.langgraph.deduplication.across_sagas import EarlierSagas, KeyedRequest, claim
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.graph_tools import GraphTools
-from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.options import TransactionOptions, nest
 from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionBuffer
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
+from countermand.agents.langgraph.transaction.progress import SagaProgress
 from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.saga.client.caller_threads import CallerThreads
-from countermand.saga.client.loop_bridge import EngineWork, WaitingCaller
+from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.idempotency.requests import IdempotentRequest
-from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -47,22 +46,17 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan, runs_on_worker
 from countermand.saga.model.types import JsonObject, Principal, SagaOptions
 from countermand.saga.pipeline.spans import traceparent_of, tracer
-from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
 from countermand.saga.workflows.messages import ApplicationSagaInput, PauseRequest
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import SagaToolDefinition
 
-T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)
 
 logger = logging.getLogger("countermand")
-
-_POLL_BACKOFF = Backoff(0.2, 1)
-"""Seconds between two queries of a saga whose progress a stream shows."""
 
 
 @dataclass(frozen=True)
@@ -149,34 +143,53 @@ class TransactionObserver(Protocol):
         """Bring the thread's messages up to date with the transaction's end."""
 
 
+class TransactionThreads:
+    """The LangGraph threads on which a transaction has run. A block may run graphs on several.
+
+    Attributes:
+        first_id: The id of the first, by which the saga can be chosen for a revocation; empty without one.
+        observers: One for each thread that has a checkpointer.
+    """
+
+    def __init__(self) -> None:
+        self.first_id = ""
+        self.observers: dict[object, TransactionObserver] = {}
+
+    def run_begins_on(self, thread_id: str) -> None:
+        """Record the thread of a run, unless an earlier run has had one."""
+        self.first_id = self.first_id or thread_id
+
+    async def mark(self, caller: WaitingCaller) -> None:
+        """Record in each thread that it has a saga. Call this before any request that may start that saga.
+
+        A run on a thread without that marker does not ask Temporal about earlier sagas, and so would miss this one.
+        """
+        for observer in [*self.observers.values()]:
+            await observer.mark(caller)
+
+
 class Transaction:
     """The client's side of one saga. Its workflow starts on demand, usually with the first effect.
+
+    Other modules read its attributes, and change them only through methods.
 
     Attributes:
         state: ``TransactionRunning``, and ``TransactionFinished`` once the run or block has ended.
         span: The span of the run or block in its trace.
         saga_client: The saga's client. A run that continues an earlier saga replaces it.
+        served: Set if a worker makes the run for a turn.
+        recorder: Set if the run is recorded or replayed.
         call_log: The calls that were made, so that a repeat of a call gets its result.
         graph_tools: The tools of the graph that is running.
         reads: What the run has read, as far as the policy needs to know.
         decisions: The model calls and local refusals that the next request reports to the saga.
+        progress: Shows recoveries and undos in the run's stream.
+        threads: The LangGraph threads on which the transaction has run.
+        earlier: What the thread's earlier sagas have left to this one.
+        request: The idempotency key, and whether it was used before.
         active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
         caller_threads: The application's Python threads, which run the undos of their own calls while they wait.
-        thread_id: The thread of the first run that has one.
-        threads: The threads on which the transaction has run.
-        earlier: What the thread has spent and read in its earlier sagas.
-        residual_effects: The effects that those sagas have failed to undo, and which must not be made again.
-        inherited_spending: If the run was resumed after the pivot of another saga, that saga's calls and expenses.
         text_approvals: With ``approvals="text"``, the approval for which each graph run waits, by the run's name.
-        key: The request's idempotency key, if it has one.
-        original_outcome: If that key was used before, the outcome of the first request. This transaction then makes no
-            call.
-        answer: What a later request with the same key will get.
-        served: Set if a worker makes the run for a turn.
-        recorder: Set if the run is recorded or replayed.
-        shown_undos: The numbers of the steps whose undos a ``custom`` stream has shown; None without such a stream.
-        model_calls: How many model calls ``TurnMiddleware`` has counted since the user's last message.
-        save_reads: While a graph with a thread runs, the function that stores what the policy has learned from reads.
     """
 
     def __init__(
@@ -190,31 +203,23 @@ class Transaction:
         self.state: TransactionRunning | TransactionFinished = TransactionRunning()
         self.span = tracer.start_span("run")
         self.saga_client = self.saga(f"{RUN}{uuid.uuid4().hex}")
+        self.served: ServedRunState | None = None
+        self.recorder: RunRecorder | None = None
+
         self.call_log = CallLog()
         self.graph_tools = GraphTools(engine.activities.registry)
         self.reads = ReadTracker(self.graph_tools)
         self.decisions = AuditDecisionBuffer(engine)
+        self.progress = SagaProgress(self._read_report)
+        self.threads = TransactionThreads()
+        self.earlier = EarlierSagas()
+        self.request = KeyedRequest()
         self.active_runs: set[object] = set()
         self.caller_threads = CallerThreads()
-
-        self.thread_id = ""
-        self.threads: dict[object, TransactionObserver] = {}
-        self.earlier = SessionPolicyState()
-        self.residual_effects = ResidualEffects()
-        self.inherited_spending = InheritedSpending()
         self.text_approvals: dict[str, TextApprovalPrompt] = {}
 
-        self.key: str | None = None
-        self.original_outcome: OriginalRequestOutcome | None = None
-        self.answer: JsonObject = {}
-
-        self.served: ServedRunState | None = None
-        self.recorder: RunRecorder | None = None
-        self.shown_undos: set[int] | None = None
-        self.model_calls = 0
-        self.save_reads: EngineWork[None] | None = None
-
-        self._shown_recoveries: set[PendingStep] = set()
+        # The model calls since the user's last message.
+        self._model_calls = 0
         # The tools that were prepared for a step.
         self._tools: dict[str, SagaToolDefinition] = {}
         # None until the ``principal`` option was applied. ``saga_client.start`` has a default principal even before
@@ -246,9 +251,31 @@ class Transaction:
         """Use a saga that the run's thread or turn names, in place of one with a random id."""
         self.saga_client = saga
 
-    def inherit(self, earlier: SessionPolicyState) -> None:
-        """Count what an earlier saga of the thread has spent and read."""
-        self.earlier = self.earlier.merged(earlier)
+    def serve_turn(self, saga: SagaClient, served: ServedRunState) -> None:
+        """Make this the transaction of a served run, which uses the saga of its turn."""
+        saga.mark_started()
+        self.switch_to(saga)
+        self.earlier.inherit(saga.start.earlier)
+        self.served = served
+
+    def record_with(self, recorder: RunRecorder) -> None:
+        """Record the run that begins this transaction, or let a replay answer for its tools."""
+        self.recorder = recorder
+
+    def add_options(self, inner: TransactionOptions, outer: Sequence[TransactionOptions], *, in_graph: bool) -> None:
+        """Apply the options of a graph or block within the ``outer`` ones. Raises ``CountermandError``."""
+        # A saga gets its policy when it starts: with its first step, or with the claim of an idempotency key. Its
+        # principal is compared at each step.
+        may_have_started = self._tools or self.request.key
+        fixed = ("policy",) if may_have_started else ()
+        self.options = nest(inner, outer, in_graph=in_graph, fixed=fixed)
+
+    def count_model_call(self, responses: int) -> int:
+        """Count a model call, given the ``responses`` that follow the user's last message. Returns its number."""
+        # A summary may have replaced some responses. Without any, this is a new message, and the count starts again.
+        earlier = max(responses, self._model_calls) if responses else 0
+        self._model_calls = earlier + 1
+        return self._model_calls
 
     def stop(self, error: Exception) -> NoReturn:
         """Raise an error that keeps the transaction from committing, even if the graph or the block handles it."""
@@ -260,14 +287,6 @@ class Transaction:
         if self.options.progress:
             with suppress(RuntimeError, KeyError):  # Plain code has no stream.
                 get_stream_writer()(event)
-
-    async def mark_threads(self, caller: WaitingCaller) -> None:
-        """Record in the transaction's threads that they have a saga. Call this before any request that may start it.
-
-        A run on a thread without that marker does not ask Temporal about earlier sagas, and so would miss this one.
-        """
-        for thread in [*self.threads.values()]:
-            await thread.mark(caller)
 
     def next_deadline(self) -> datetime | None:
         """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
@@ -288,10 +307,13 @@ class Transaction:
         """A client for a saga of the same application."""
         return SagaClient(self.engine, saga_id, ApplicationSagaInput(lease=self._lease))
 
+    async def _read_report(self) -> SagaReport:
+        return await self.saga_client.status()
+
     async def claim(self, request: IdempotentRequest, caller: WaitingCaller) -> None:
         """Start the saga of a request with an idempotency key. If the key was used before, wait for that outcome.
 
-        In the second case ``original_outcome`` is set, and the run gets the recorded results in place of making its
+        In the second case ``request`` has that outcome, and the run gets the recorded results in place of making its
         calls.
 
         Raises:
@@ -305,27 +327,19 @@ class Transaction:
             lease=self._lease,
             policy=self.options.policy or Policy(),
             principal=request.principal,
-            thread=self.thread_id,
+            thread=self.threads.first_id,
             rollback=self.options.rollback,
             traceparent=traceparent_of(self.span),
         )
         with unreachable_means(f"Request {request.key!r} was not run"):
-            self.saga_client, self.original_outcome = await claim(self.engine, request, start, caller)
+            self.saga_client, original_outcome = await claim(self.engine, request, start, caller)
 
-        self.key = request.key
+        self.request.claimed(request.key, original_outcome)
         self._principal = request.principal
         # If the run was cancelled while we waited, nothing would end the saga. So we let its lease run out.
-        is_first_request = self.original_outcome is None
+        is_first_request = original_outcome is None
         if is_first_request and not self.is_finished:
             await self.saga_client.hold()
-
-    @property
-    def fixed_options(self) -> Collection[str]:
-        """The options that a nested graph or block can no longer supply."""
-        # A saga gets its policy when it starts: with its first step, or with the claim of an idempotency key. Its
-        # principal is compared at each step.
-        may_have_started = self._tools or self.key
-        return ("policy",) if may_have_started else ()
 
     def check_open(self) -> None:
         """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""
@@ -360,7 +374,7 @@ class Transaction:
 
         # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
         # If the saga has started before its first step, a thread has found it already.
-        can_be_found_again = self.threads or self.served or self.saga_client.started
+        can_be_found_again = self.threads.observers or self.served or self.saga_client.started
         if self.options.keep_open and not can_be_found_again:
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
@@ -414,9 +428,9 @@ class Transaction:
                 lease=self._lease,
                 policy=self.options.policy or Policy(),
                 principal=principal,
-                thread=self.thread_id,
-                earlier=self.earlier,
-                carried=self.inherited_spending,
+                thread=self.threads.first_id,
+                earlier=self.earlier.policy_state,
+                inherited_spending=self.earlier.inherited_spending,
                 rollback=self.options.rollback,
                 traceparent=traceparent_of(self.span),
             )
@@ -459,7 +473,7 @@ class Transaction:
         """Start the saga without a step. ``find_principal`` is used if no task has applied the options yet."""
         if self._principal is None:
             self.act_for(await find_principal())
-        await self.mark_threads(caller)
+        await self.threads.mark(caller)
         # Runs that resume the same checkpoint share one saga, so another run may have started it.
         with suppress(WorkflowAlreadyStartedError):
             await self.saga_client.begin()
@@ -484,49 +498,6 @@ class Transaction:
             with self.call_log.sending() as state_delta:
                 seen = self.reads.state()
                 pause = PauseRequest(
-                    notes=state_delta, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions
+                    state_delta=state_delta, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions
                 )
                 await self.saga_client.pause(pause)
-
-    async def showing_progress(
-        self, request: Awaitable[T], caller: WaitingCaller, *, is_delayed: Callable[[], bool]
-    ) -> T:
-        """Wait for a request to the saga, and meanwhile show its recoveries and undos in the run's stream.
-
-        The reply comes only when these are over, so we poll the saga while it may be busy with them.
-        """
-
-        async def poll() -> None:
-            polls = 0
-            while self.shown_undos is not None:
-                await asyncio.sleep(_POLL_BACKOFF.after_retries(polls).total_seconds())
-                if not is_delayed():
-                    continue
-                with suppress(CountermandError):  # In an outage, the request itself raises.
-                    report = await self.saga_client.status()
-                    self._show_recoveries(report, caller)
-                    self.show_undos(report, caller)
-                    polls = 0 if report.state is SagaState.COMPENSATING else polls + 1
-
-        polling = asyncio.create_task(poll())
-        try:
-            return await request
-        finally:
-            polling.cancel()
-
-    def _show_recoveries(self, report: SagaReport, caller: WaitingCaller) -> None:
-        """Send an event to the run's stream for each call that has begun to wait for a fault to pass."""
-        for pending in report.pending:
-            if pending.is_recovery and pending not in self._shown_recoveries:
-                self._shown_recoveries.add(pending)
-                caller.send({"countermand": "pending", "saga": report.id, "pending": pending.model_dump(mode="json")})
-
-    def show_undos(self, report: SagaReport, caller: WaitingCaller) -> None:
-        """Send an event to the run's stream for each finished undo that it has not shown yet, in the undos' order."""
-        shown = self.shown_undos
-        if shown is None:
-            return
-        for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
-            if step.was_undone and step.no not in shown:
-                shown.add(step.no)
-                caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})

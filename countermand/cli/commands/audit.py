@@ -235,7 +235,7 @@ def _checked(option: str, location: str) -> str:
 def _print_verification(checked: VerificationReport, *, as_json: bool) -> None:
     if as_json:
         findings: list[JsonValue] = [
-            {**finding.model_dump(mode="json", exclude_none=True), "place": finding.place}
+            {**finding.model_dump(mode="json", exclude_none=True), "location": finding.location}
             for finding in checked.findings
         ]
         summary: JsonObject = checked.model_dump(mode="json", exclude={"closed", "findings"})
@@ -243,7 +243,7 @@ def _print_verification(checked: VerificationReport, *, as_json: bool) -> None:
         return
     console = stdout()
     for finding in checked.findings:
-        console.print(f"{finding.kind}: {finding.place}: {finding.message}", style="red", soft_wrap=True)
+        console.print(f"{finding.kind}: {finding.location}: {finding.message}", style="red", soft_wrap=True)
     for warning in checked.warnings:
         console.print(f"Warning: {warning}.", style="yellow", soft_wrap=True)
     for key in checked.development_keys:

@@ -115,7 +115,7 @@ class UnattendedConversation:
     def _begin(self, options: TransactionOptions) -> Transaction:
         """Begin a run's transaction as the graph's own wrapping would, but with the player as its recorder."""
         transaction = self._wrapping.begin(options)
-        transaction.recorder = self._player
+        transaction.record_with(self._player)
         self.transactions.append(transaction)
         return transaction
 

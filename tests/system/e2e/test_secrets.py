@@ -174,7 +174,7 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
             else:
                 delta = envelope.open(body, StorageLocation("", "checkpoint", (base, *row)))
                 states[row] = apply_delta(delta, states[base, namespace, thread])
-        writes = database.execute("SELECT body, checkpoint, namespace, path, place, task, thread FROM thread_writes")
+        writes = database.execute("SELECT body, checkpoint, namespace, path, position, task, thread FROM thread_writes")
         written = [envelope.open(body, StorageLocation("", "task's write", tuple(key))) for body, *key in writes]
     in_database = [*states.values(), *written]
     snapshots: list[Any] = []

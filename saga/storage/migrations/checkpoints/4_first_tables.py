@@ -28,10 +28,10 @@ def upgrade() -> None:
         sa.Column("namespace", _KEY, nullable=False),
         sa.Column("checkpoint", _KEY, nullable=False),
         sa.Column("task", _KEY, nullable=False),
-        sa.Column("place", sa.Integer(), autoincrement=False, nullable=False),
+        sa.Column("position", sa.Integer(), autoincrement=False, nullable=False),
         sa.Column("path", _KEY, nullable=False),
         sa.Column("body", sa.LargeBinary(), nullable=False),
-        sa.PrimaryKeyConstraint("thread", "namespace", "checkpoint", "task", "place"),
+        sa.PrimaryKeyConstraint("thread", "namespace", "checkpoint", "task", "position"),
     )
     op.create_table(
         "thread_fences",

@@ -113,7 +113,7 @@ def upgrade() -> None:
     op.create_table(
         "job_items",
         sa.Column("job", sa.BigInteger(), autoincrement=False, nullable=False),
-        sa.Column("place", sa.Integer(), autoincrement=False, nullable=False),
+        sa.Column("position", sa.Integer(), autoincrement=False, nullable=False),
         sa.Column("version", sa.Integer(), nullable=False),
         sa.Column("state", sa.String(length=32), nullable=False),
         sa.Column("account", sa.String(length=64), nullable=False),
@@ -122,11 +122,11 @@ def upgrade() -> None:
         sa.Column("saga_state", sa.String(length=32), nullable=True),
         sa.Column("may_be_outdated", sa.Boolean(), nullable=False),
         sa.Column("body", sa.LargeBinary(), nullable=False),
-        sa.PrimaryKeyConstraint("job", "place"),
+        sa.PrimaryKeyConstraint("job", "position"),
     )
     op.create_index(op.f("ix_job_items_request"), "job_items", ["request"], unique=False)
     op.create_index(op.f("ix_job_items_saga"), "job_items", ["saga"], unique=False)
-    op.create_index("job_items_by_state", "job_items", ["job", "state", "place", "account"], unique=False)
+    op.create_index("job_items_by_state", "job_items", ["job", "state", "position", "account"], unique=False)
     op.create_index("job_items_by_version", "job_items", ["job", "version"], unique=False)
     op.create_index("job_items_outdated", "job_items", ["job", "may_be_outdated"], unique=False)
     op.create_table(

@@ -225,7 +225,7 @@ async def test_an_edited_row_runs_no_line_again(shop: Shop) -> None:
     execute(shop, "UPDATE job_items SET state = 'compensated'")
     assert not await batches.resume(await shop.client(), shop.batch, retry=FAILED)
 
-    execute(shop, "UPDATE job_items SET place = 1")
+    execute(shop, "UPDATE job_items SET position = 1")
     with pytest.raises(AuditError, match="copied from another place"):
         await shop.run({"a": "ok a"})
 

@@ -83,7 +83,7 @@ def test_another_log_is_verified_against_the_given_heads_and_keys(
 @pytest.mark.usefixtures("embedded")
 def test_the_log_is_compared_with_the_sagas_in_temporal() -> None:
     checked = check(None, heads=None, keys=None, temporal=[("s1", SagaState.COMMITTED), ("lost", SagaState.COMMITTED)])
-    assert [(found.kind.value, found.place) for found in checked.findings] == [("absent_from_log", "saga lost")]
+    assert [(found.kind.value, found.location) for found in checked.findings] == [("absent_from_log", "saga lost")]
 
 
 @pytest.mark.usefixtures("embedded")

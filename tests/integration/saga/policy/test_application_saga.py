@@ -94,13 +94,13 @@ async def test_notes_that_arrive_late_do_not_replace_newer_ones(
     """A question that was lost in this way let its answer approve a parallel call."""
     driven = opened()
     for writer, number, note in (("a", 2, "new"), ("a", 1, "old"), ("b", 1, "resumed")):
-        notes = ClientStateDelta(writer=writer, number=number, changes={writer: note})
+        delta = ClientStateDelta(writer=writer, number=number, changes={writer: note})
         await driven.call(
-            entry_points.request(debit, {"account": account, "amount": 1}).model_copy(update={"notes": notes})
+            entry_points.request(debit, {"account": account, "amount": 1}).model_copy(update={"state_delta": delta})
         )
     await driven.end(EndRequest(commit=True))
 
-    assert (await driven.handle.query(ApplicationSaga.progress)).notes == {"a": "new", "b": "resumed"}
+    assert (await driven.handle.query(ApplicationSaga.progress)).client_state == {"a": "new", "b": "resumed"}
 
 
 async def test_an_approved_call_is_made_beside_one_that_is_yet_to_be_approved(

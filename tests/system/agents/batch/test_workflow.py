@@ -111,13 +111,13 @@ async def captured_by_saga(world: WorldUnderTest) -> Counter[str]:
 
 async def check_against_world(batch: Batch, status: BatchStatus, ended: list[EndedAttempt]) -> None:
     """Check that each line ended once, only committed sagas and residuals have effects, and the sums match."""
-    assert sorted(one.item.place for one in ended) == list(range(len(batch.lines)))
+    assert sorted(one.item.position for one in ended) == list(range(len(batch.lines)))
     assert status.ended == len(batch.lines)
     assert dict(Counter(one.state for one in ended)) == status.states
     committed: set[str] = set()
     residual: set[str] = set()
     for one in ended:
-        saga = (await batch.result(one.item.place)).saga
+        saga = (await batch.result(one.item.position)).saga
         assert saga.state == one.state
         if saga.state is SagaState.COMMITTED:
             committed.add(saga_digest(saga.id))
@@ -213,7 +213,7 @@ async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: DemoEnv) ->
     assert await batch.resume(retry=True)
     status, ended = await batch.watch_to_end()
     assert status.states == {SagaState.COMMITTED: 3}
-    assert [(one.item.place, one.attempt) for one in ended if one.attempt > 1] == [(0, 2), (1, 2)]
+    assert [(one.item.position, one.attempt) for one in ended if one.attempt > 1] == [(0, 2), (1, 2)]
     assert sum((await captured_by_saga(saga_env.world)).values()) == status.taken["usd"] == 3 * 6_700
     assert not await batch.resume(retry=True)
 
@@ -224,7 +224,7 @@ async def test_a_batch_pauses_itself_after_too_many_failures_and_can_be_resumed(
     await batch.start()
     status, ended = await batch.watch_to_end()
     assert status.paused == "3 lines failed"
-    assert [one.item.place for one in ended] == [0, 1, 2]
+    assert [one.item.position for one in ended] == [0, 1, 2]
     assert await batch.resume()
     status, _ = await batch.watch_to_end()
     assert not status.paused

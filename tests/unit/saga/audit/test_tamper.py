@@ -121,7 +121,7 @@ MATRIX = {
 
 
 def locate(findings: tuple[AuditFinding, ...]) -> list[tuple[AuditFindingKind, str]]:
-    return [(finding.kind, finding.place) for finding in findings]
+    return [(finding.kind, finding.location) for finding in findings]
 
 
 @pytest.mark.parametrize("case", MATRIX)
@@ -214,7 +214,7 @@ def test_a_database_restored_from_an_older_backup_is_found(trail: Trail, tmp_pat
     trail.append("later", order("later"))
     shutil.copy(backup, trail.path)
     (finding,) = trail.verify(with_heads=True).findings
-    assert (finding.kind, finding.place) == (AuditFindingKind.ROLLED_BACK, "leaf 11")
+    assert (finding.kind, finding.location) == (AuditFindingKind.ROLLED_BACK, "leaf 11")
     assert "has 11 receipts, but 12 were published" in finding.message
 
 
