@@ -434,8 +434,7 @@ class WrappedGraphRun:
         if thread is None:
             return
         for subgraph in self.tracker.at_breakpoints:
-            at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": subgraph.namespace}}
-            saved = await thread.read(at, caller)
+            saved = await thread.read(thread.at(subgraph.namespace), caller)
             if saved is None:
                 continue
             for node in awaited_nodes(saved):

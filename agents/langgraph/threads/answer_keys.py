@@ -11,8 +11,6 @@ Each key has a checkpoint namespace of its own, so that answers which arrive tog
 
 from dataclasses import dataclass
 
-from langchain_core.runnables import RunnableConfig
-
 from countermand.agents.langgraph.internals import names_interrupts
 from countermand.agents.langgraph.threads.saga_markers import new_marker
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread, StartingCheckpoint
@@ -32,7 +30,7 @@ class AnswerKeys:
 
     async def has_answered_other_pause(self, key: str, caller: WaitingCaller) -> bool:
         """Return whether a key was sent for another pause than this run's."""
-        saved = await self.thread.read(self._at(key), caller)
+        saved = await self.thread.read(self.thread.at(_namespace_of(key)), caller)
         # A run that has died may have removed an interrupt. Only a new one makes this another pause.
         return saved is not None and not self._pause().issubset(saved.checkpoint["channel_values"][_CHANNEL])
 
@@ -42,8 +40,7 @@ class AnswerKeys:
         marker["channel_values"] = {_CHANNEL: sorted(self._pause())}
         # A checkpointer stores only the values that have a version.
         marker["channel_versions"] = {_CHANNEL: marker["id"]}
-        saver = self.thread.saver
-        await caller.call(saver.put, saver.aput, self._at(key), marker, {"step": -1}, marker["channel_versions"])
+        await self.thread.put_marker(_namespace_of(key), marker, caller)
 
     def _pause(self) -> set[str]:
         """Identify this run's pause, by its checkpoint and the interrupts that could take an answer without an id."""
@@ -52,6 +49,6 @@ class AnswerKeys:
         interrupts = () if names_interrupts(self.input) else self.origin.interrupts
         return {turn, *(interrupt.id for interrupt in interrupts)}
 
-    def _at(self, key: str) -> RunnableConfig:
-        namespace = f"{NAMESPACE_PREFIX}answer_{short_digest(key)}"
-        return {"configurable": {"thread_id": self.thread.id, "checkpoint_ns": namespace}}
+
+def _namespace_of(key: str) -> str:
+    return f"{NAMESPACE_PREFIX}answer_{short_digest(key)}"

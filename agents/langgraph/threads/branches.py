@@ -187,7 +187,7 @@ def spent_by_others(by_saga: dict[str, tuple[StepExpense, ...]], own_saga: str) 
 
 async def _newest_first(thread: GraphThread, caller: WaitingCaller, first_page: int) -> AsyncGenerator[CheckpointTuple]:
     """Yield the checkpoints of all branches. Pages grow, since most readers stop after a few checkpoints."""
-    whole = replace(thread, checkpoint_id=None).config
+    whole = thread.at()
     before = None
     limit = first_page
     while True:

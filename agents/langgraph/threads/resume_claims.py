@@ -303,14 +303,14 @@ class ResumeClaim:
         self._number = number
 
     async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> _ResumeClaimLog:
-        saved = await self._thread.read(replace(self._thread, checkpoint_id=checkpoint_id).config, caller)
+        saved = await self._thread.read(self._thread.at(checkpoint_id=checkpoint_id), caller)
         return _ResumeClaimLog.of(saved.pending_writes or []) if saved else _ResumeClaimLog()
 
     async def _write(
         self, checkpoint_id: str, task_id: uuid.UUID, channel: str, record: FrozenModel, caller: WaitingCaller
     ) -> None:
         saver = self._thread.saver
-        at = replace(self._thread, checkpoint_id=checkpoint_id).config
+        at = self._thread.at(checkpoint_id=checkpoint_id)
         await caller.call(saver.put_writes, saver.aput_writes, at, [(channel, record.model_dump_json())], str(task_id))
 
 

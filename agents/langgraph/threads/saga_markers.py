@@ -19,7 +19,6 @@ not its own after its commit, and adds its messages itself.
 
 import asyncio
 
-from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
 
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread
@@ -47,12 +46,11 @@ class ThreadSagaMarkers:
         self.has_sagas = False
         self.was_alone = False
         self._thread = thread
-        self._at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": _NAMESPACE}}
         # The id of the newest marker when the run began; None if earlier markers may concern the run too.
         self._at_begin: str | None = None
         # Until the thread has a marker: the thread or task of the run, which can use its checkpointer.
         self._writer: WaitingCaller | None = None
-        self._writing: asyncio.Task[RunnableConfig] | None = None
+        self._writing: asyncio.Task[None] | None = None
 
     async def run_begins(self, caller: WaitingCaller) -> None:
         """Record the newest marker. Call this before reading the thread, so that the read covers that marker's run."""
@@ -76,8 +74,7 @@ class ThreadSagaMarkers:
         if writer is None:
             return
         if self._writing is None:
-            saver = self._thread.saver
-            write = writer.call_in_background(saver.put, saver.aput, self._at, new_marker(_FIRST), {"step": -1}, {})
+            write = self._thread.put_marker(_NAMESPACE, new_marker(_FIRST), writer, in_background=True)
             self._writing = asyncio.create_task(write)
         if not caller.blocks(writer):
             await asyncio.wait([self._writing], timeout=_BLOCKED_AFTER)
@@ -93,8 +90,7 @@ class ThreadSagaMarkers:
             # The newest marker is the same as when the run began, or the thread has none at all.
             self.was_alone = await self._newest(caller) in {None, self._at_begin}
             if writes_marker:
-                saver = self._thread.saver
-                await caller.call(saver.put, saver.aput, self._at, new_marker(), {"step": -1}, {})
+                await self._thread.put_marker(_NAMESPACE, new_marker(), caller)
                 self._writer = None
         except Exception as problem:  # noqa: BLE001 - the saga has to end, also if the checkpointer is closed by now
             self.was_alone = False
@@ -102,7 +98,7 @@ class ThreadSagaMarkers:
 
     async def _newest(self, caller: WaitingCaller) -> str | None:
         # ``InMemorySaver.get_tuple`` would create the namespace, which would then be the first in the thread's lists.
-        markers = await self._thread.newest(self._at, caller, limit=1)
+        markers = await self._thread.newest(self._thread.at(_NAMESPACE), caller, limit=1)
         return markers[0].checkpoint["id"] if markers else None
 
 

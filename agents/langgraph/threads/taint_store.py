@@ -10,8 +10,7 @@ saga, and no request to Temporal.
 
 import asyncio
 
-from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
+from langgraph.checkpoint.base import empty_checkpoint
 
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
@@ -55,11 +54,11 @@ class TaintStore:
 
     async def is_tainted(self, caller: WaitingCaller) -> bool:
         """Whether a run on any branch of the thread has read untrusted text."""
-        return await self._thread.read(self._at(_TAINTED), caller) is not None
+        return await self._thread.read(self._thread.at(_TAINTED), caller) is not None
 
     async def load_ids(self, caller: WaitingCaller) -> None:
         """Restore the ids that the run had read before it was paused or lost."""
-        if saved := await self._thread.read(self._at(_IDS + self._run.name), caller):
+        if saved := await self._thread.read(self._thread.at(_IDS + self._run.name), caller):
             self._transaction.reads.load_ids(saved.checkpoint["channel_values"]["ids"])
 
     async def save(self, caller: WaitingCaller) -> None:
@@ -69,25 +68,17 @@ class TaintStore:
         async with self._writing:
             try:
                 if self.lacks_taint:
-                    await self._put(_TAINTED, empty_checkpoint(), caller)
+                    await self._thread.put_marker(_TAINTED, empty_checkpoint(), caller)
                     self.knows_taint = True
                 if reads.has_unsaved_ids:
                     checkpoint = empty_checkpoint()
                     checkpoint["channel_values"] = {"ids": reads.dump_ids()}
                     # A checkpointer stores only the values that have a version.
                     checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
-                    await self._put(_IDS + self._run.name, checkpoint, caller)
+                    await self._thread.put_marker(_IDS + self._run.name, checkpoint, caller)
             except NotImplementedError:
                 logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
                 # ``dump_ids`` has cleared this.
                 reads.has_unsaved_ids = True
             except Exception as problem:  # noqa: BLE001 - raised after the rollback
                 self._transaction.fail(problem)
-
-    async def _put(self, namespace: str, checkpoint: Checkpoint, caller: WaitingCaller) -> None:
-        saver = self._thread.saver
-        versions = checkpoint["channel_versions"]
-        await caller.call(saver.put, saver.aput, self._at(namespace), checkpoint, {"step": -1}, versions)
-
-    def _at(self, namespace: str) -> RunnableConfig:
-        return {"configurable": {"thread_id": self._thread.id, "checkpoint_ns": namespace}}

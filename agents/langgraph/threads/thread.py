@@ -35,7 +35,7 @@ from langchain_core.messages import (
 )
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, PendingWrite
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata, CheckpointTuple, PendingWrite
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder, Pregel
@@ -222,6 +222,11 @@ class StartingCheckpoint:
         return replace(self, saga_ref=self.saga_ref.model_copy(update=changes))
 
 
+def _is_application_setting(name: str) -> bool:
+    """Whether an entry of a config is the application's, and not one of LangChain, LangGraph or Countermand."""
+    return name not in RunnableConfig.__annotations__ and not name.startswith(("__", "checkpoint_", "countermand"))
+
+
 @dataclass
 class GraphThread:
     """A thread of a graph. Its checkpointer is used in the caller's thread or loop.
@@ -230,7 +235,8 @@ class GraphThread:
         graph: The graph, with the checkpointer of the run.
         checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
         start: The id of the checkpoint that the run starts from, once ``origin`` has read it; None if there is none.
-        configurable: The run's settings. A checkpointer may tell threads apart by one of them, such as a user.
+        settings: The application's entries in the run's config. A checkpointer may tell threads apart by one of them,
+            such as a user, so each read and write has them all.
         loaded: The checkpoint ``start``, if its run has ended. Any other read or write of the state drops it.
     """
 
@@ -238,7 +244,7 @@ class GraphThread:
     id: str
     checkpoint_id: str | None
     start: str | None = None
-    configurable: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
+    settings: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
     loaded: CheckpointTuple | None = field(default=None, init=False, repr=False)
 
     @classmethod
@@ -259,13 +265,22 @@ class GraphThread:
         # ``Pregel.copy`` would lose the list of the types that its checkpoints may contain.
         graph = copy(graph)
         graph.checkpointer = saver
-        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"), configurable=settings)
+        own = {name: value for name, value in settings.items() if _is_application_setting(name)}
+        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"), settings=own)
 
     @property
     def config(self) -> RunnableConfig:
         """The config that identifies the thread's checkpoint."""
-        checkpoint = {"checkpoint_id": self.checkpoint_id} if self.checkpoint_id else {}
-        return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **checkpoint}}
+        return self.at(checkpoint_id=self.checkpoint_id)
+
+    def at(self, namespace: str = "", checkpoint_id: str | None = None) -> RunnableConfig:
+        """The config that identifies a checkpoint of the thread; by default the newest of its outermost graph."""
+        checkpoint = {"checkpoint_id": checkpoint_id} if checkpoint_id else {}
+        return {"configurable": {**self.settings, "thread_id": self.id, "checkpoint_ns": namespace, **checkpoint}}
+
+    def _with_settings(self, at: RunnableConfig) -> RunnableConfig:
+        """Complete a config that LangGraph or the checkpointer has returned."""
+        return {"configurable": self.settings | at.get("configurable", {})}
 
     @property
     def saver(self) -> "BaseCheckpointSaver[Any]":
@@ -275,8 +290,7 @@ class GraphThread:
     async def origin(self, caller: WaitingCaller) -> StartingCheckpoint | None:
         """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
         edits: list[CheckpointTuple] = []
-        own = {"checkpoint_id": None, **self.config.get("configurable", {})}
-        at: RunnableConfig | None = {"configurable": self.configurable | own}
+        at: RunnableConfig | None = self.config
         while at:
             saved = await self.read(at, caller)
             if saved is None:
@@ -345,7 +359,17 @@ class GraphThread:
 
     async def read(self, at: RunnableConfig, caller: WaitingCaller) -> CheckpointTuple | None:
         """Read a checkpoint."""
-        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)
+        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, self._with_settings(at))
+
+    async def put_marker(
+        self, namespace: str, marker: Checkpoint, caller: WaitingCaller, *, in_background: bool = False
+    ) -> None:
+        """Store a checkpoint that is no state of the graph. ``in_background`` does so even if the caller has left."""
+        # A checkpointer copies the settings that the metadata lacks into it. An application that lists checkpoints by
+        # their user must not get a marker.
+        metadata = cast("CheckpointMetadata", {**dict.fromkeys(self.settings), "step": -1})
+        call = caller.call_in_background if in_background else caller.call
+        await call(self.saver.put, self.saver.aput, self.at(namespace), marker, metadata, marker["channel_versions"])
 
     async def newest(
         self, at: RunnableConfig, caller: WaitingCaller, *, limit: int, before: RunnableConfig | None = None
@@ -372,7 +396,7 @@ class GraphThread:
             name: node.bound for name, node in graph.nodes.items() if isinstance(node.bound, Pregel)
         }
         if subgraphs:
-            state = await caller.call(self.graph.get_state, self.graph.aget_state, at)
+            state = await caller.call(self.graph.get_state, self.graph.aget_state, self._with_settings(at))
             for task in state.tasks:
                 if task.name in subgraphs and isinstance(task.state, dict):
                     missing += await self.missing_nodes(subgraphs[task.name], task.state, caller)
@@ -399,7 +423,7 @@ class GraphThread:
 
     async def _put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
         self.loaded = None
-        start = replace(self, checkpoint_id=self.start).config
+        start = self.at(checkpoint_id=self.start)
         await caller.call(self.saver.put_writes, self.saver.aput_writes, start, writes, task_id)
 
     async def state(self, caller: WaitingCaller) -> StateSnapshot:
@@ -466,7 +490,8 @@ class GraphThread:
 
         async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
             # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
-            config: RunnableConfig = {"configurable": at.get("configurable", {}) | metadata, "metadata": {**metadata}}
+            settings = self.settings | at.get("configurable", {}) | metadata
+            config: RunnableConfig = {"configurable": settings, "metadata": {**metadata}}
             return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)
 
         # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.

@@ -165,7 +165,32 @@ class _Process(ABC):
 # In the user's own process.
 
 
-class _LoggingSaver(InMemorySaver):
+class _UserSaver(InMemorySaver):
+    """Insists on the thread's user, as a checkpointer does that keeps the threads of its users apart."""
+
+    @override
+    def get_tuple(self, config: Any) -> Any:
+        return super().get_tuple(_of_user(config))
+
+    @override
+    def list(self, config: Any, **options: Any) -> Any:
+        return super().list(_of_user(config), **options)
+
+    @override
+    def put(self, config: Any, *rest: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - called by position
+        return super().put(_of_user(config), *rest)
+
+    @override
+    def put_writes(self, config: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        super().put_writes(_of_user(config), *rest)
+
+
+def _of_user(config: Any) -> Any:
+    assert config["configurable"].get("user") == "ada", f"the checkpointer does not know whose thread this is: {config}"
+    return config
+
+
+class _LoggingSaver(_UserSaver):
     """Logs its writes, so that the next process can be given only some of them."""
 
     def __init__(self, log: Sequence[tuple[Any, ...]]) -> None:
@@ -344,7 +369,7 @@ class InProcessUser:
         self._world = world
         self._sagas = sagas
         self._thread: dict[str, Any] = {
-            "configurable": {"thread_id": uuid.uuid4().hex},
+            "configurable": {"thread_id": uuid.uuid4().hex, "user": "ada"},
             "recursion_limit": 200,
             "max_concurrency": 64,
         }
@@ -554,7 +579,7 @@ class InProcessUser:
         if self._case.user.durability is None:
             return None
         may_crash = any(fault.trouble is Trouble.CRASH for fault in self._case.faults)
-        return _LoggingSaver(writes) if may_crash else InMemorySaver()
+        return _LoggingSaver(writes) if may_crash else _UserSaver()
 
     def _start_process(self, saver: InMemorySaver | None) -> None:
         process = _OwnProcess(self._case, self._world, saver)
