@@ -17,10 +17,10 @@ import codecs
 import csv
 import hashlib
 import json
-import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Context, Decimal
 from functools import lru_cache
 from pathlib import PurePath
 from typing import Annotated, BinaryIO, NoReturn, Self, cast
@@ -137,8 +137,11 @@ def _reject_constant(constant: str) -> NoReturn:
 
 def _parse_float(digits: str) -> float:
     number = float(digits)
-    if math.isinf(number):
-        raise InvalidJsonLine(f"{digits[:40]} is too large")
+    # Without traps, an absurd exponent gives NaN instead of an error.
+    written = Decimal(digits, Context(traps=[]))
+    # Programs write a float with its fewest digits, or with 17. Any other number would change, such as a long id.
+    if written not in {Decimal(repr(number)), Decimal(f"{number:.17g}")}:
+        raise InvalidJsonLine(f"{digits[:40]} would become {number}: write it as text")
     return number
 
 

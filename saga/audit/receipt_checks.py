@@ -52,7 +52,7 @@ _ENTRY: TypeAdapter[AuditEntry] = TypeAdapter(AuditEntry)
 
 
 class AuditFindingKind(StrEnum):
-    """The kinds of damage that verification detects; docs/concepts/audit.md explains them."""
+    """The kinds of damage that verification detects."""
 
     ENTRY_EDITED = "entry_edited"
     ENTRY_DELETED = "entry_deleted"

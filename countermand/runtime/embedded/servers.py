@@ -62,7 +62,7 @@ _UI_FETCHES_NEWS = (1, 32)
 """The first server version whose program is known to accept ``--ui-disable-news-fetch``."""
 
 LOW_PRIORITY = ("nice", "-n", "10")
-"""Runs the batches' worker at low priority. docs/concepts/performance.md shows how this speeds up chats."""
+"""Runs the batches' worker at low priority, so that a batch does not slow chats down."""
 
 _COUNTERMAND = (sys.executable, "-m", "countermand")
 

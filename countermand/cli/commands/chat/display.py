@@ -16,7 +16,7 @@ from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.exception_formatting import as_time, as_title
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, SagaReport, SagaState
+from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.revocation.preview import ExpectedOutcome, SagaPreview
 
@@ -33,6 +33,7 @@ _UNDOS = {
     CompensationStatus.NOOP: ("nothing to undo", "cyan"),
     CompensationStatus.FAILED: ("UNDO FAILED", "bold red"),
 }
+_WATCHING = ("watching for a late request", "yellow")
 
 
 def show_answer(console: Console, text: str) -> None:
@@ -104,6 +105,7 @@ class LiveStepDisplay:
 def _table(report: SagaReport) -> Table:
     """Lay out a saga's steps: number, tool, outcome, and the undo with its position in the rollback."""
     pending_steps = {pending.step_no for pending in report.pending}
+    watched_steps = {left.step_no for left in report.residuals if left.status is ResidualStatus.WATCHING}
     table = Table.grid(padding=(0, 2))
     for step in report.steps:
         outcome, colour = _OUTCOMES[step.outcome]
@@ -119,6 +121,10 @@ def _table(report: SagaReport) -> Table:
             undo += f" ({step.undo_no})"
 
         is_gone = step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+        if step.no in watched_steps:
+            is_gone = False
+            undo, undo_colour = _WATCHING
+
         # The style is on a span, so that the cell's padding is not struck through.
         tool = Text().append(step.tool, "dim strike" if is_gone else "")
         table.add_row(

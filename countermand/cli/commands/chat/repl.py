@@ -91,7 +91,7 @@ from countermand.tools.demo import Simulator, SimulatorState
 
 _KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order; Ctrl-D exits."
 
-_STOPPING = "Stopping this turn and undoing its steps … (press Ctrl-C again to exit; the undo continues)"
+_STOPPING = "Stopping this turn, and undoing what can be undone … (Ctrl-C again exits, and the undo continues)"
 
 _NOTHING_TO_UNDO = "You have no order to undo in this conversation."
 
