@@ -186,7 +186,7 @@ class _FaultCheck:
         return await self._run_plain()
 
     async def _run_plain(self) -> RunReport:
-        needs_saga = RunReport(name=_PLAIN, is_skipped=True, notes=("This code does not run without Countermand.",))
+        needs_saga = RunReport(name=_PLAIN, is_skipped=True, notes=("This can't be replayed without Countermand.",))
         if self.driver.graph is None:
             return needs_saga
         plain = await self._with_recorded_tools(is_plain=True)
@@ -258,10 +258,13 @@ class _FaultCheck:
         fault = InjectedFault.INVALID_ARGUMENT
         async with self.driver.running(FaultPoint(fault, invalid.tool, argument=invalid.argument)) as run:
             await run.observed.revoke(await self.driver.converse(run, invalid))
-        # The run has no target if the tool's schema or the policy has refused the call.
-        findings = self._misjudged(run, filter(None, [run.injector.target]))
         name = f"{fault} at {describe_call(invalid.tool, {invalid.argument: invalid.value})}"
-        return RunReport(name=name, fault=fault, finding=next(findings, None))
+        # The run has no target if the tool's schema or the policy has refused the call.
+        target = run.injector.target
+        if target and target.call.step_key not in run.player.attempts:
+            note = "The tool interrupts before it uses that value."
+            return RunReport(name=name, fault=fault, notes=(note,), is_skipped=True)
+        return RunReport(name=name, fault=fault, finding=next(self._misjudged(run, filter(None, [target])), None))
 
     def _misjudged(self, run: ReplayRun, writes: Iterable[ObservedWrite]) -> Iterator[Finding]:
         for write in writes:

@@ -21,6 +21,7 @@ from uuid import UUID
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
+from langgraph.errors import GraphBubbleUp
 from pydantic import JsonValue
 from typing_extensions import override
 
@@ -229,6 +230,9 @@ class ToolResultPlayer(RunRecorder):
                 returned.append(tuple(cast("Any", result)) if has_artifact else result)
             try:
                 yield returned
+            except GraphBubbleUp:
+                # An interrupt is no outcome of the call.
+                raise
             except Exception as error:
                 self.attempts[key] = ObservedAttempt(invocation, error=error)
                 raise

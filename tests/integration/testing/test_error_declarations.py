@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langgraph.types import interrupt
 
 from countermand import Call, Countermand, compensable
 from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
@@ -69,6 +70,21 @@ def test_a_finding_names_the_declaration_that_repairs_it(style: str) -> None:
 
     assert "refusals=" in str(first.runs[-1].finding)
     assert second.passed, str(second)
+
+
+def test_a_tools_own_question_is_no_error_to_declare() -> None:
+    booked: set[str] = set()
+
+    @compensable(undo=lambda call: booked.discard(call.result), interrupts_first=True)
+    def book(at: str) -> str:
+        interrupt("Are you sure?")
+        booked.add(at)
+        return at
+
+    agent = Countermand(book, name="diner").wrap(create_agent(ScriptedModel.calling("book", {"at": "19:00"}), [book]))
+    report = check(agent, "A table", "yes", state=lambda: booked, faults=[InjectedFault.INVALID_ARGUMENT])
+
+    assert (report.runs[-1].fault, report.runs[-1].verdict) == (InjectedFault.INVALID_ARGUMENT, "skipped")
 
 
 def test_a_probe_that_misses_its_effect_is_a_gap() -> None:

@@ -12,7 +12,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.types import RetryPolicy
+from langgraph.types import Command, RetryPolicy
 
 from countermand import (
     Countermand,
@@ -84,6 +84,61 @@ def test_a_failed_subagent_undoes_only_an_order(
 def test_on_error_rolls_back_an_error_that_ends_the_run(sagas: Countermand, desk: Desk) -> None:
     with pytest.raises(LookupError):
         sagas.wrap(desk.agent("book:seat", "!"), rollback="on_error").invoke(GO)
+
+    assert (desk.made, desk.booked) == (["seat"], [])
+
+
+@irreversible
+def wire(what: str) -> None:
+    raise AssertionError(f"nobody has approved {what}")
+
+
+def paused_after_a_seat(sagas: Countermand, desk: Desk, **options: Any) -> Any:
+    """An agent that has booked a seat, and waits for the approval of a wire."""
+    graph = desk.agent("book:seat", "wire:rent", tools=[wire], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, **options)
+    assert "__interrupt__" in agent.invoke(GO, THREAD)
+    return agent
+
+
+@pytest.mark.parametrize(
+    ("options", "booked", "notice"),
+    [
+        ({}, [], "Cancelled: book"),
+        ({"rollback": "on_error"}, ["seat"], "Still in effect: book"),
+        ({"rollback": "on_error", "check": lambda _state, _report: True}, [], "Cancelled: book"),
+        ({"rollback": "on_error", "keep_open": timedelta(minutes=5)}, [], "Cancelled: book"),
+    ],
+)
+def test_a_message_in_place_of_an_approval_is_no_error(
+    sagas: Countermand, desk: Desk, options: dict[str, Any], booked: list[str], notice: str
+) -> None:
+    paused = paused_after_a_seat(sagas, desk, **options)
+
+    answering = sagas.wrap(desk.agent(tools=[wire], checkpointer=paused.checkpointer), **options)
+    messages = answering.invoke(GO, THREAD)["messages"]
+
+    assert desk.booked == booked
+    assert any(notice in message.text for message in messages)
+
+
+def test_nor_is_a_pause_that_nobody_answers(tmp_path: Path, desk: Desk) -> None:
+    with Countermand(settings=simulated_settings(tmp_path), resume_within=timedelta(seconds=0.3)) as sagas:
+        agent = paused_after_a_seat(sagas, desk, rollback="on_error")
+
+        while (report := sagas.report(agent, THREAD)) and report.state == "open":
+            continue
+
+    assert (report and report.state, desk.booked) == ("kept", ["seat"])
+
+
+def test_but_an_error_after_a_pause_still_rolls_back(sagas: Countermand, desk: Desk) -> None:
+    graph = desk.agent("book:seat", "wire:rent", "!", tools=[wire], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, rollback="on_error")
+    agent.invoke(GO, THREAD)
+
+    with pytest.raises(LookupError):
+        agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
 
     assert (desk.made, desk.booked) == (["seat"], [])
 
