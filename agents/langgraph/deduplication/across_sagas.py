@@ -344,9 +344,9 @@ class ResidualEffects:
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
-        for step in self.calls:
-            if _is_call(step, tool, args):
-                return f"an equal request may still be in effect, and is being checked as {step.call.saga_id}"
+        if any(_is_call(step, tool, args) for step in self.calls):
+            # A customer may read this. The notice of the earlier saga has its reference.
+            return "the same request was made before and may have gone through, so it can't be repeated yet"
         return ""
 
 
