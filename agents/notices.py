@@ -18,6 +18,7 @@ from typing import Literal
 from pydantic import JsonValue
 
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked, masked_json
@@ -216,25 +217,26 @@ def _effects_by_list(
 ) -> dict[str, list[NoticeEffect]]:
     """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
     calls_stay = report.state is SagaState.COMMITTED or keeps_calls(report)
-    places: dict[tuple[str, str], str] = {}
+    list_names: dict[tuple[str, str], str] = {}
     unanswered: set[str] = set()
     for step in report.steps:
         if step.outcome is not CallOutcome.DONE:
             unanswered.add(step.key)
         if step.was_undone:
-            places[step.key, step.tool] = "cancelled"
+            list_names[step.key, step.tool] = "cancelled"
         elif calls_stay and _may_have_effect(step, tools):
-            places[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
+            list_names[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
     list_by_status = _LIST_BY_STATUS
     if any(each.conflict == NOT_UNDOABLE for each in report.residuals):
         # The customer must not be promised a refund for goods that have shipped.
         list_by_status = {**_LIST_BY_STATUS, ResidualStatus.WAITING: "remaining"}
     for each in report.residuals:
-        places[each.key, each.tool] = "uncertain" if each.key in unanswered else list_by_status[each.status]
+        list_names[each.key, each.tool] = "uncertain" if each.key in unanswered else list_by_status[each.status]
 
     lists = defaultdict[str, list[NoticeEffect]](list)
-    for (key, tool), place in places.items():
-        lists[place].append(described.get(key, NoticeEffect(tool=tool, args={}, description=_as_words(tool))))
+    for (key, tool), list_name in list_names.items():
+        if tool != RESERVE_LIMIT:
+            lists[list_name].append(described.get(key, NoticeEffect(tool=tool, args={}, description=_as_words(tool))))
     return lists
 
 

@@ -70,6 +70,7 @@ from countermand.saga.history.temporal_queries import (
 )
 from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import Ownership, TenantScope
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError
 from countermand.saga.model.ids import RESERVED
@@ -555,7 +556,8 @@ async def read_withdrawn_saga(client: Client, saga_id: str) -> WithdrawnSaga:
         return WithdrawnSaga(saga_id, is_open, effects=())
 
     residual_steps = {residual.step_no for residual in saga.residuals}
-    writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not EffectKind.READ]
+    calls = [step for step in reversed(saga.steps) if step.tool != RESERVE_LIMIT]
+    writes = [step for step in calls if tools.named(step.tool).effect is not EffectKind.READ]
     steps = [step for step in writes if step.no in residual_steps or step.in_effect]
 
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.

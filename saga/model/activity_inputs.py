@@ -61,7 +61,10 @@ _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
 
 RESERVE_LIMIT = "reserve_limit"
-"""The tool of the step that counts a purchase against its tenant's daily limit."""
+"""The tool of the step that counts a purchase against its tenant's daily limit.
+
+It has no effect at a provider, so notices, summaries and previews leave it out.
+"""
 
 _MAX_SENT = 100
 """More inner calls are not compared with those of a resend, because each attempt's input adds them to the history."""

@@ -15,6 +15,7 @@ from itertools import islice
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.exception_formatting import as_title
 from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Money, in_major_units
@@ -203,7 +204,7 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
             parts.append(declared)
     if not parts:
         # Two calls that differ only in their ids have the same text, and must not look like one call.
-        counts = Counter(map(_default_summary, steps))
+        counts = Counter(_default_summary(step) for step in steps if step.tool != RESERVE_LIMIT)
         parts = [text if count == 1 else f"{text} ({count} calls)" for text, count in counts.items()]
     return " · ".join(dict.fromkeys(parts))
 

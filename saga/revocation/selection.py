@@ -15,6 +15,7 @@ from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.access import Scope, TenantScope
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.lock_names import lock_names
@@ -271,7 +272,7 @@ async def _selected_original(client: Client, selection: Selection, repeat: Close
 def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
     """Reduce a saga's record to what a job needs: its steps that are in effect, and how each is undone."""
     tools = tools_of(client)
-    in_effect = [step for step in reversed(record.steps) if step.in_effect]
+    in_effect = [step for step in reversed(record.steps) if step.in_effect and step.tool != RESERVE_LIMIT]
     steps: list[SelectedStep] = []
     undoable: list[RecordedStep] = []
     for step in in_effect:

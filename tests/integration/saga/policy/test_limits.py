@@ -4,10 +4,11 @@ import asyncio
 import uuid
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
+from typing import Any
 
 import pytest
 
-from countermand import Limits, Policy, SagaState
+from countermand import Countermand, Limits, Policy, SagaState, Selection
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.ids import RECOVER
@@ -20,6 +21,7 @@ from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.models.desks import one_agent, order_desk
+from tests.support.own_graphs import GO, Desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
@@ -261,3 +263,23 @@ async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_
 
     assert [step.outcome for step in result.saga.steps] == [CallOutcome.DONE, CallOutcome.DONE, CallOutcome.REFUSED]
     assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]
+
+
+@pytest.mark.real_temporal
+def test_a_customer_reads_of_purchases_and_not_of_their_reservations(sagas: Countermand) -> None:
+    def price(_call: object) -> Money:
+        return Money(amount=10, currency="usd")
+
+    desk = Desk(price=price, alternatives=[])
+    options: Any = {"policy": Policy(limits=Limits(day=Limit(count=1))), "on_rollback": "return"}
+    with Countermand(desk.book, settings=sagas.settings, name=uuid.uuid4().hex) as shop:
+        notice = shop.wrap(desk.agent("book:pen", "book:car"), **options).invoke(GO)["messages"][-1].text
+        shop.wrap(desk.agent("book:ink"), **options).invoke(GO)
+        preview = shop.preview_revoke(Selection(last=True), by="ada")
+        shop.confirm_revoke(preview.id, by="ada", reason="not wanted")
+        # The revocation has released the day's only purchase all the same.
+        shop.wrap(desk.agent("book:pad"), **options).invoke(GO)
+
+    assert "Cancelled: book (pen). " in notice
+    assert [(saga.summary, [step.title for step in saga.steps]) for saga in preview.sagas] == [("Book: ink", ["Book"])]
+    assert desk.booked == ["pad"]
