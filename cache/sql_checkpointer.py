@@ -114,7 +114,7 @@ class _FenceRow(_CheckpointTables):
     number: Mapped[int]
 
 
-CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, version=4)
+CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, version=5)
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""

@@ -192,8 +192,9 @@ class Countermand:
             policy: Limits and approvals; by default those that the tools declare.
             rollback: What undoes a run. With ``on_refusal``, that is a refusal that no later call has replaced,
                 unfinished work, an error or a cancellation. With ``on_error``, it is only an error or a cancellation
-                that ends the run. With ``on_request``, it is none of these. ``abort_transaction``, a failed ``check``
-                and a revocation always undo it. A run that has failed and is not undone is reported as ``kept``.
+                that ends the run, or a pause that is never resumed. With ``on_request``, it is none of these.
+                ``abort_transaction``, a failed ``check`` and a revocation always undo it. A run that has failed and is
+                not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. That state
                 must have ``messages``, which then end with a notice of what was undone.
             notice: A sync function that gets a ``CustomerNotice`` and returns its text, in any language.

@@ -75,6 +75,14 @@ def changes_between(before: JsonValue, after: JsonValue, path: str = "state") ->
             yield f"{path}: {_as_text(after)}"
 
 
+def without_shared_parts(value: JsonValue, other: JsonValue) -> JsonValue:
+    """Return a state without the entries that another state has too. Masking thousands of rows would take seconds."""
+    if not (isinstance(value, dict) and isinstance(other, dict)):
+        return value
+    differing = [key for key in value if key not in other or value[key] != other[key]]
+    return {key: without_shared_parts(value[key], other.get(key)) for key in differing}
+
+
 def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[ProviderState]]:
     """Make the user's state function callable from a worker. It runs on this loop, which may own its connections."""
     loop = asyncio.get_running_loop()

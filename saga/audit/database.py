@@ -318,8 +318,8 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=4)
-SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=4)
+LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=5)
+SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=5)
 
 SEALED_RECORDS = (
     RecordVersionRow.line,

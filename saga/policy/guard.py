@@ -343,8 +343,13 @@ class PolicyGuard:
         await self.saga.commit()
 
     def is_complete(self) -> bool:
-        """Whether ``all_or_none`` allows the calls so far to become final."""
-        return not missing_calls(self.policy, self._tools_in_effect())
+        """Whether ``all_or_none`` allows the finished calls to stay if the saga stops now.
+
+        A call that is queued, pending or running would be dropped or undone, and could leave half of its group.
+        """
+        steps = [step for group in self.policy.all_or_none for tool in group for step in self.spending.steps(tool)]
+        are_answered = all(step.forward.outcome is CallOutcome.DONE for step in steps)
+        return are_answered and not missing_calls(self.policy, self._tools_in_effect())
 
     def _remember(self, call: ValidatedCall, result: JsonValue) -> None:
         """Record that the session read a result. Later calls may use the result's ids; its text may taint them."""

@@ -13,8 +13,8 @@ from countermand.saga.model.errors import CountermandError
 
 MIGRATIONS = Path(__file__).parent / "migrations"
 
-_FIRST_VERSION = 4
-"""The number of each schema's first migration. The versions of Countermand before 0.6 have used the lower ones."""
+_FIRST_VERSION = 5
+"""The number of each schema's first migration. Earlier releases and development versions have the lower ones."""
 
 _TOO_OLD = (
     "it is from before Countermand 0.6, and was left unchanged: finish its sagas with that version, and then move the "

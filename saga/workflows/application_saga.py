@@ -71,8 +71,7 @@ HAS_ENDED = "the transaction has ended"
 class ApplicationSaga:
     """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone.
 
-    With ``rollback="on_request"``, the finished calls then stay instead, and the saga ends as ``kept``. A pause may
-    ask for the same, in case that nobody resumes it.
+    With ``rollback="on_request"``, the finished calls then stay instead, and the saga ends as ``kept``.
 
     A call that is pending, or needs an approval, is answered at once, and gets its result when it is sent again.
     """
@@ -101,7 +100,6 @@ class ApplicationSaga:
         # How the client wants the saga to end, or else why the client counts as gone.
         self._end: EndRequest | None = None
         self._gone = ""
-        self._pause_keeps_calls = False
         self._is_closed = False
         self._ended: asyncio.Future[TransactionResult] = asyncio.get_running_loop().create_future()
 
@@ -141,7 +139,7 @@ class ApplicationSaga:
 
     def _keeps_calls(self) -> bool:
         """Whether a failure now leaves the finished calls in effect, because no rollback was requested."""
-        if self._start.rollback != "on_request" and not self._is_kept_at_pause():
+        if self._start.rollback != "on_request":
             return False
         requested = RequestedOutcome.model_validate(self._client_state.get(DECISION, {}))
         if requested.is_rollback:
@@ -149,12 +147,6 @@ class ApplicationSaga:
         # A policy with ``all_or_none`` is a request too, which was made in advance: if only some tools of such a group
         # have had their effect, the saga is rolled back.
         return self._guard.is_complete()
-
-    def _is_kept_at_pause(self) -> bool:
-        """Whether a pause that keeps its calls was never resumed: its time ran out, or another run has ended it."""
-        is_ended_by_other_run = self._end is not None and not self._is_current(self._end)
-        is_abandoned = self._lease.is_paused and (bool(self._gone) or is_ended_by_other_run)
-        return self._pause_keeps_calls and is_abandoned
 
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> SagaReply:
@@ -237,7 +229,6 @@ class ApplicationSaga:
         self._learn(pause.seen)
         self._lease.pause(pause.deadline, for_message=pause.for_message)
         if pause.deadline is not None:
-            self._pause_keeps_calls = pause.keeps_calls
             self._calls.record_pause(pause.deadline)
 
     @workflow.update(name="countermand.resume")

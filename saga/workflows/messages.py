@@ -284,16 +284,13 @@ class SagaReply(FrozenModel):
 class PauseRequest(ClientRequest):
     """Changes to the client state. With a ``deadline``, the transaction waits that long to be resumed.
 
-    Attributes:
-        for_message: The client's run has ended, and the next run may continue the transaction.
-        keeps_calls: If nobody resumes the transaction, its finished calls stay.
+    ``for_message``: the client's run has ended, and the next run may continue the transaction.
     """
 
     state_delta: ClientStateDelta = ClientStateDelta()
     seen: SessionPolicyState
     deadline: timedelta | None = None
     for_message: bool = False
-    keeps_calls: bool = Field(default=False, exclude_if=not_)
 
 
 class ResumeRequest(FrozenModel):

@@ -224,7 +224,8 @@ class StartingCheckpoint:
 
 def _is_application_setting(name: str) -> bool:
     """Whether an entry of a config is the application's, and not one of LangChain, LangGraph or Countermand."""
-    return name not in RunnableConfig.__annotations__ and not name.startswith(("__", "checkpoint_", "countermand"))
+    is_reserved = name in RunnableConfig.__annotations__ or name in {"checkpoint_id", "checkpoint_ns", "checkpoint_map"}
+    return not is_reserved and not name.startswith(("__pregel_", "__countermand", "countermand"))
 
 
 @dataclass

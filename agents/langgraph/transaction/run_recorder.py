@@ -24,7 +24,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_che
 from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START
 from langgraph.types import Command, Interrupt
-from pydantic import BaseModel, Field, JsonValue
+from pydantic import BaseModel, Field, JsonValue, TypeAdapter, ValidationError
 from typing_extensions import override
 
 from countermand.agents.langgraph.approvals import ApprovalRequestRef, is_approval
@@ -59,6 +59,8 @@ _RESPONSE_FIELDS = {"id", "content", "tool_calls", "invalid_tool_calls", "additi
 
 _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
 """The keys of a response's metadata that hold its finish reason, under each provider's name, and its format."""
+
+_JSON = TypeAdapter[JsonValue](JsonValue)
 
 _DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(:[\d.]+)?")
 
@@ -600,8 +602,17 @@ def _settings_in(config: RunnableConfig) -> dict[str, object]:
     return {
         name: value
         for name, value in config.get("configurable", {}).items()
-        if isinstance(value, str | int | float) and not name.startswith(of_this_run)
+        if _is_plain(value) and not name.startswith(of_this_run)
     }
+
+
+def _is_plain(value: object) -> bool:
+    """Whether a value is JSON, unlike a connection or a client."""
+    try:
+        _JSON.validate_python(value, strict=True)
+    except ValidationError:
+        return False
+    return True
 
 
 def _as_state(state: object) -> object:

@@ -218,7 +218,6 @@ class Transaction:
         self.caller_threads = CallerThreads()
         self.text_approvals: dict[str, TextApprovalPrompt] = {}
 
-        self._has_check = options.check is not None
         # The model calls since the user's last message.
         self._model_calls = 0
         # The tools that were prepared for a step.
@@ -270,7 +269,6 @@ class Transaction:
         may_have_started = self._tools or self.request.key
         fixed = ("policy",) if may_have_started else ()
         self.options = nest(inner, outer, in_graph=in_graph, fixed=fixed)
-        self._has_check |= inner.check is not None
 
     def count_model_call(self, responses: int) -> int:
         """Count a model call, given the ``responses`` that follow the user's last message. Returns its number."""
@@ -490,18 +488,6 @@ class Transaction:
         """Send the call log to the saga, which then waits up to ``keep_open`` for its thread's next message."""
         await self._send_client_state(self.options.keep_open, for_message=True)
 
-    @property
-    def _keeps_calls_if_not_resumed(self) -> bool:
-        """Whether a paused run that is never resumed counts as one that has returned unfinished.
-
-        Say a customer approves a cancellation, and then writes "any news?" instead of approving a refund. That is
-        neither an error nor a cancellation, so under ``on_error`` the first call stays, as it would after a rejection.
-        """
-        # No check could judge what stays, and ``keep_open`` promises an undo after silence. A served run is always
-        # resumed, unless its workers have failed.
-        needs_rollback = self._has_check or self.options.keep_open or self.served
-        return self.options.rollback == "on_error" and not needs_rollback
-
     async def _send_client_state(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
         """Send all that a resuming run has to know.
 
@@ -512,11 +498,6 @@ class Transaction:
             with self.call_log.sending() as state_delta:
                 seen = self.reads.state()
                 pause = PauseRequest(
-                    state_delta=state_delta,
-                    deadline=deadline,
-                    seen=seen,
-                    for_message=for_message,
-                    keeps_calls=self._keeps_calls_if_not_resumed,
-                    decisions=decisions,
+                    state_delta=state_delta, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions
                 )
                 await self.saga_client.pause(pause)

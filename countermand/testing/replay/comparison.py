@@ -19,7 +19,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.agents.langgraph.transaction.run_recorder import RecordedError, RecordedToolCall
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.serialization import EXACT_VALUE
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.testing.generated_values import ids_in
 from countermand.testing.recorded_responses import CallNotRecorded
 from countermand.testing.replay.bundle import BundledMessage, BundledStep, ReplayBundle
@@ -156,7 +156,8 @@ class MessageComparison:
             return
         results: JsonValue = [step.result for step in self.actual_steps]
         is_same = partial(self.player.replacements.is_same_change, new_ids=ids_in(self.now.state_changes, results))
-        problem = f"the providers' state differs after {', '.join(map(_title_of, self.now.steps)) or 'this message'}"
+        writes = ", ".join(_title_of(step) for step in self.now.steps if step.outcome is not CallOutcome.REFUSED)
+        problem = f"the providers' state differs after {writes or 'this message'}"
         for finding in _different(problem, self.then.state_changes, self.now.state_changes, is_same):
             yield finding.model_copy(update={"advice": _VOLATILE})
 

@@ -134,7 +134,9 @@ class UnattendedConversation:
             if not question.is_approval and (answer := self._take_answer(question, unused)):
                 resume[interrupt_id] = current(answer.answer)
         if resume:
-            return _resume(resume, current(message.update))
+            only_answer = resume.get(thread.interrupts[0].id) if len(thread.interrupts) == 1 else None
+            # Without its id if possible, since a subgraph with ``checkpointer=False`` asks under a new id each time.
+            return _resume(only_answer or resume, current(message.update))
 
         given: Any = current(message.input)
         if given and self._bundle.served and isinstance(self._graph.channels.get("messages"), LastValue):
@@ -193,7 +195,7 @@ class UnattendedConversation:
         await decide_approval(client, approval.id, granted=is_granted, by="countermand-test")
 
 
-def _resume(values: JsonObject, update: JsonValue = None) -> "Command[Any]":
+def _resume(values: JsonValue, update: JsonValue = None) -> "Command[Any]":
     return Command(resume=values, update=update)
 
 

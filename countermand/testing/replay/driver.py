@@ -31,7 +31,7 @@ from countermand.testing.fault_injection import FaultInjector, FaultPoint, Injec
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.testing.harness import application_of, isolated_client
 from countermand.testing.observed_run import ObservedRun
-from countermand.testing.provider_state import changes_between, result_of, state_reader
+from countermand.testing.provider_state import changes_between, result_of, state_reader, without_shared_parts
 from countermand.testing.recorded_responses import ArgumentOverride, RecordedResponseCache
 from countermand.testing.replay.bundle import BundledMessage, ReplayBundle
 from countermand.testing.replay.bundling import bundle_messages, parts_of_graph
@@ -223,7 +223,9 @@ class ReplayDriver:
         if self.options.state is None or not are_real:
             return None
         now = await run.injector.state()
-        return tuple(changes_between(for_recording(run.observed.before.value), for_recording(now.value)))
+        old = without_shared_parts(run.observed.before.value, now.value)
+        new = without_shared_parts(now.value, run.observed.before.value)
+        return tuple(changes_between(for_recording(old), for_recording(new)))
 
     def _bundle_of(self, run: ReplayRun) -> ReplayBundle:
         """The bundle with what a run has done, and still with the user's part of each message."""

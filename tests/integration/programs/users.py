@@ -186,7 +186,10 @@ class _UserSaver(InMemorySaver):
 
 
 def _of_user(config: Any) -> Any:
-    assert config["configurable"].get("user") == "ada", f"the checkpointer does not know whose thread this is: {config}"
+    # With two underscores, LangGraph keeps a setting out of the metadata.
+    assert config["configurable"].get("__user") == "ada", (
+        f"the checkpointer does not know whose thread this is: {config}"
+    )
     return config
 
 
@@ -369,7 +372,7 @@ class InProcessUser:
         self._world = world
         self._sagas = sagas
         self._thread: dict[str, Any] = {
-            "configurable": {"thread_id": uuid.uuid4().hex, "user": "ada"},
+            "configurable": {"thread_id": uuid.uuid4().hex, "__user": "ada"},
             "recursion_limit": 200,
             "max_concurrency": 64,
         }

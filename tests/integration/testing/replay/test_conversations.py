@@ -18,6 +18,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_config
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import get_runtime
 from langgraph.types import Command, interrupt
@@ -41,6 +42,7 @@ from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
 from tests.integration.testing.replay.test_replay import Model, Shop
+from tests.support.own_graphs import chain
 
 
 @dataclass
@@ -234,6 +236,28 @@ async def test_a_chat_that_waits_in_an_interrupt_is_one_test(sagas: Countermand)
     with pytest.raises(AssertionError, match=r"-Anything else\?\n  \+Which room"):
         replay_bundle(chat, path, state=hotel.state)
     assert hotel.made == ["suite"]
+
+
+async def test_a_replay_gets_a_dict_in_the_config_and_answers_a_subgraph_without_checkpoints(
+    sagas: Countermand,
+) -> None:
+    def ask(_state: MessagesState) -> dict[str, Any]:
+        role = get_config().get("configurable", {})["user"]["role"]
+        return {"messages": [("ai", f"{role} says {interrupt('Sure?')}")]}
+
+    def delegate(state: MessagesState) -> object:
+        return chain(ask, checkpointer=False).invoke(state)
+
+    graph = sagas.wrap(chain(delegate, checkpointer=InMemorySaver()))
+    config: Any = {"configurable": {"thread_id": "1", "user": {"role": "staff"}, "connection": {"to": object()}}}
+    for given in ({"messages": ["Hello"]}, Command(resume="yes")):
+        await graph.ainvoke(given, config)
+    path = await saved(sagas, "1")
+
+    replay_bundle(graph, path, recorded=ALL)
+
+    last = load_bundle(path).messages[-1]
+    assert (last.reply, "connection" in last.configurable) == ("staff says yes", False)
 
 
 async def test_a_conversation_begins_with_its_thread_and_ends_with_the_named_saga(sagas: Countermand) -> None:

@@ -15,12 +15,12 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database
 from countermand.saga.storage.schema import VersionedSchema
 
-FIRST = 'revision = "4"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
+FIRST = 'revision = "5"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
 SECOND = """
 import sqlalchemy as sa
 from alembic import op
-revision = "5"
-down_revision = "4"
+revision = "6"
+down_revision = "5"
 def upgrade():
     op.add_column("orders", sa.Column("note", sa.Text))
     op.execute("UPDATE orders SET note = 'migrated'")
@@ -30,11 +30,11 @@ def upgrade():
 def orders(folder: Path, version: int) -> VersionedSchema:
     """A schema as two releases define it."""
     (folder / "orders").mkdir(exist_ok=True)
-    (folder / "orders" / "4.py").write_text(FIRST)
-    (folder / "orders" / "5.py").write_text(SECOND)
+    (folder / "orders" / "5.py").write_text(FIRST)
+    (folder / "orders" / "6.py").write_text(SECOND)
     tables = MetaData()
     table = Table("orders", tables, Column("id", Integer, primary_key=True))
-    if version == 5:
+    if version == 6:
         table.append_column(Column("note", Text))
     return VersionedSchema("orders", tables, version=version, migrations=folder)
 
@@ -69,22 +69,22 @@ def test_the_migrations_lead_to_the_tables_in_the_code() -> None:
 
 def test_a_newer_release_migrates_the_tables_and_the_older_one_then_refuses_them(tmp_path: Path) -> None:
     path = tmp_path / "100% of orders.db"
-    open_database(path, orders(tmp_path, 4), create=True).dispose()
-    execute(path, "INSERT INTO orders VALUES (7)")
-    with pytest.raises(AuditError, match="have version 4, and this program needs 5: start a worker"):
-        open_database(path, orders(tmp_path, 5), create=False)
-
     open_database(path, orders(tmp_path, 5), create=True).dispose()
+    execute(path, "INSERT INTO orders VALUES (7)")
+    with pytest.raises(AuditError, match="have version 5, and this program needs 6: start a worker"):
+        open_database(path, orders(tmp_path, 6), create=False)
+
+    open_database(path, orders(tmp_path, 6), create=True).dispose()
 
     assert execute(path, "SELECT * FROM orders") == [(7, "migrated")]
     for create in (False, True):
-        with pytest.raises(AuditError, match=r"^[^\n]*have version 5, and this program knows only 4: upgrade[^\n]*$"):
-            open_database(path, orders(tmp_path, 4), create=create)
+        with pytest.raises(AuditError, match=r"^[^\n]*have version 6, and this program knows only 5: upgrade[^\n]*$"):
+            open_database(path, orders(tmp_path, 5), create=create)
 
 
 @pytest.mark.parametrize("create", [False, True])
 @pytest.mark.parametrize(
-    ("schema", "version"), [(LOG_SCHEMA, 1), (SALT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 3)]
+    ("schema", "version"), [(LOG_SCHEMA, 1), (SALT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 4)]
 )
 def test_a_database_of_0_4_or_0_5_is_refused_and_left_alone(
     tmp_path: Path, schema: VersionedSchema, version: int, create: bool
@@ -104,6 +104,6 @@ def test_tables_without_a_version_are_refused_and_left_alone(tmp_path: Path) -> 
     execute(path, "CREATE TABLE orders (id)")
 
     with pytest.raises(AuditError, match=r"from before Countermand 0\.6"):
-        open_database(path, orders(tmp_path, 4), create=True)
+        open_database(path, orders(tmp_path, 5), create=True)
 
     assert execute(path, "SELECT name FROM sqlite_master") == [("orders",)]

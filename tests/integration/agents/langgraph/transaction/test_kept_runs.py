@@ -12,10 +12,11 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.types import Command, RetryPolicy
+from langgraph.types import RetryPolicy
 
 from countermand import (
     Countermand,
+    Policy,
     SagaRolledBack,
     ToolRefused,
     abort_transaction,
@@ -88,61 +89,6 @@ def test_on_error_rolls_back_an_error_that_ends_the_run(sagas: Countermand, desk
     assert (desk.made, desk.booked) == (["seat"], [])
 
 
-@irreversible
-def wire(what: str) -> None:
-    raise AssertionError(f"nobody has approved {what}")
-
-
-def paused_after_a_seat(sagas: Countermand, desk: Desk, **options: Any) -> Any:
-    """An agent that has booked a seat, and waits for the approval of a wire."""
-    graph = desk.agent("book:seat", "wire:rent", tools=[wire], checkpointer=InMemorySaver())
-    agent = sagas.wrap(graph, **options)
-    assert "__interrupt__" in agent.invoke(GO, THREAD)
-    return agent
-
-
-@pytest.mark.parametrize(
-    ("options", "booked", "notice"),
-    [
-        ({}, [], "Cancelled: book"),
-        ({"rollback": "on_error"}, ["seat"], "Still in effect: book"),
-        ({"rollback": "on_error", "check": lambda _state, _report: True}, [], "Cancelled: book"),
-        ({"rollback": "on_error", "keep_open": timedelta(minutes=5)}, [], "Cancelled: book"),
-    ],
-)
-def test_a_message_in_place_of_an_approval_is_no_error(
-    sagas: Countermand, desk: Desk, options: dict[str, Any], booked: list[str], notice: str
-) -> None:
-    paused = paused_after_a_seat(sagas, desk, **options)
-
-    answering = sagas.wrap(desk.agent(tools=[wire], checkpointer=paused.checkpointer), **options)
-    messages = answering.invoke(GO, THREAD)["messages"]
-
-    assert desk.booked == booked
-    assert any(notice in message.text for message in messages)
-
-
-def test_nor_is_a_pause_that_nobody_answers(tmp_path: Path, desk: Desk) -> None:
-    with Countermand(settings=simulated_settings(tmp_path), resume_within=timedelta(seconds=0.3)) as sagas:
-        agent = paused_after_a_seat(sagas, desk, rollback="on_error")
-
-        while (report := sagas.report(agent, THREAD)) and report.state == "open":
-            continue
-
-    assert (report and report.state, desk.booked) == ("kept", ["seat"])
-
-
-def test_but_an_error_after_a_pause_still_rolls_back(sagas: Countermand, desk: Desk) -> None:
-    graph = desk.agent("book:seat", "wire:rent", "!", tools=[wire], checkpointer=InMemorySaver())
-    agent = sagas.wrap(graph, rollback="on_error")
-    agent.invoke(GO, THREAD)
-
-    with pytest.raises(LookupError):
-        agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
-
-    assert (desk.made, desk.booked) == (["seat"], [])
-
-
 @pytest.mark.parametrize("then", ["Sorry.", LookupError()])
 def test_an_abort_is_a_request_also_if_an_error_follows(sagas: Countermand, desk: Desk, then: Any) -> None:
     model = says(asks("book", what="seat"), asks("abort_transaction", reason="wrong day"), then)
@@ -152,6 +98,22 @@ def test_an_abort_is_a_request_also_if_an_error_follows(sagas: Countermand, desk
         agent.invoke(GO)
 
     assert (desk.made, desk.booked) == (["seat"], [])
+
+
+def test_a_queued_call_does_not_complete_its_group(sagas: Countermand, desk: Desk) -> None:
+    sent: list[str] = []
+
+    @irreversible(outbox=True, approval="never")
+    def send_ticket(what: str) -> None:
+        sent.append(what)
+
+    graph = desk.agent("book:seat", "send_ticket:seat", "!", tools=[send_ticket])
+    agent = sagas.wrap(graph, rollback="on_request", policy=Policy(all_or_none=[("book", "send_ticket")]))
+
+    with pytest.raises(LookupError):
+        agent.invoke(GO)
+
+    assert (desk.made, desk.booked, sent) == (["seat"], [], [])
 
 
 def test_a_failed_check_is_a_request(sagas: Countermand, desk: Desk) -> None:
