@@ -141,6 +141,7 @@ class SagaExecutor:
         """Record that the saga continues a run whose earlier calls another saga has kept.
 
         If this saga fails too, ``keep_finished`` then ends it as ``kept``, even if none of its own calls has finished.
+        A rollback can't reach the other saga's calls, and so ends as ``partly_compensated``.
         """
         self._ledger.continues_kept = True
 

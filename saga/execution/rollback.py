@@ -143,9 +143,16 @@ async def undo_all_steps(ledger: SagaLedger) -> None:
     await undo_in_reverse(ledger)
     # Past the pivot, only a revocation gets here.
     state = rollback_state(ledger.steps, revoked=ledger.pivoted)
+    if state is SagaState.COMPENSATED:
+        state = _state_once_undone(ledger)
     # A saga that is still compensating must not enter that state again, which would publish it a second time.
     if state is not ledger.state:
         ledger.enter(state)
+
+
+def _state_once_undone(ledger: SagaLedger) -> SagaState:
+    """The state of a saga whose own steps are undone. If it continues a kept run, that run's earlier calls remain."""
+    return SagaState.PARTLY_COMPENSATED if ledger.continues_kept else SagaState.COMPENSATED
 
 
 async def undo_in_reverse(ledger: SagaLedger) -> None:
@@ -209,7 +216,7 @@ async def hold_residuals(ledger: SagaLedger) -> None:
         saga_id=ledger.saga_id,
         cause=ledger.failure,
         steps=steps,
-        final_state=SagaState.KEPT if keeps_calls else SagaState.COMPENSATED,
+        final_state=SagaState.KEPT if keeps_calls else _state_once_undone(ledger),
         options=ledger.options,
     )
 

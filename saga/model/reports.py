@@ -41,7 +41,8 @@ class SagaState(StrEnum):
             the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
         PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email. Or
-            an operator has kept somebody else's change in a conflict.
+            an operator has kept somebody else's change in a conflict. Or it has continued a ``KEPT`` run, whose
+            earlier calls remain.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
     """
 

@@ -100,6 +100,24 @@ def test_an_abort_is_a_request_also_if_an_error_follows(sagas: Countermand, desk
     assert (desk.made, desk.booked) == (["seat"], [])
 
 
+@pytest.mark.parametrize("rooms", [[], ["room"]])
+def test_an_abort_after_a_resume_does_not_claim_that_nothing_remains(
+    sagas: Countermand, desk: Desk, rooms: list[str]
+) -> None:
+    bookings = [asks("book", what=room) for room in rooms]
+    model = says(asks("book", what="seat"), LookupError(), *bookings, asks("abort_transaction", reason="no"), "Sorry.")
+    graph = create_agent(model, [desk.book, abort_transaction], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, rollback="on_request")
+    with pytest.raises(LookupError):
+        agent.invoke(GO, THREAD)
+
+    with pytest.raises(SagaRolledBack) as raised:
+        agent.invoke(None, THREAD)
+
+    assert (raised.value.report.state, desk.booked) == ("partly_compensated", ["seat"])
+    assert "Nothing remains" not in agent.get_state(THREAD).values["messages"][-1].text
+
+
 def test_a_queued_call_does_not_complete_its_group(sagas: Countermand, desk: Desk) -> None:
     sent: list[str] = []
 
