@@ -70,7 +70,7 @@ class CustomerNotice(FrozenModel):
         remaining: The effects that stay, or whose undo has failed.
         uncertain: The calls that may or may not be in effect.
         nothing_remains: Whether all effects are known to be gone. Empty lists alone don't show that.
-        others_may_remain: Whether undeclared tools have run, which nothing undoes.
+        others_may_remain: Whether effects may remain that no list has, as those of undeclared tools.
         next_step: Countermand goes on ``cancelling``, or ``checking`` for a late effect; or a person has to ``review``.
         message_ignored: Whether the customer's last message came after the end, and was not acted on.
         reference: The id that ``countermand saga show`` takes.
@@ -192,6 +192,8 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
     event: _Event = "forked" if report.state is SagaState.COMMITTED else "failed"
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
     knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
+    # The calls that remain are those of an earlier saga, whose run this one has continued.
+    has_kept_part = report.state is SagaState.PARTLY_COMPENSATED and not lists["remaining"]
     return CustomerNotice(
         event="revoked" if was_revoked(report) else event,
         earlier=request.earlier or was_revoked(report),
@@ -201,7 +203,7 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
         remaining=tuple(lists["remaining"]),
         uncertain=tuple(lists["uncertain"]),
         nothing_remains=report.state is SagaState.COMPENSATED and knows_all_effects,
-        others_may_remain=bool(undeclared),
+        others_may_remain=bool(undeclared) or has_kept_part,
         next_step="checking" if only_watches(report) else _NEXT_STEPS.get(report.state, "none"),
         message_ignored=request.message_ignored,
         reference=report.id,

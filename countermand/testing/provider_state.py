@@ -76,11 +76,14 @@ def changes_between(before: JsonValue, after: JsonValue, path: str = "state") ->
 
 
 def without_shared_parts(value: JsonValue, other: JsonValue) -> JsonValue:
-    """Return a state without the entries that another state has too. Masking thousands of rows would take seconds."""
+    """Return a state without the rows that another state has too, since masking thousands would take seconds.
+
+    A changed row keeps its plain fields: in ``{"name": "DB_PASSWORD", "value": ...}``, one reveals the other's secret.
+    """
     if not (isinstance(value, dict) and isinstance(other, dict)):
         return value
-    differing = [key for key in value if key not in other or value[key] != other[key]]
-    return {key: without_shared_parts(value[key], other.get(key)) for key in differing}
+    shared = {key for key, part in value.items() if isinstance(part, dict | list) and part == other.get(key)}
+    return {key: without_shared_parts(part, other.get(key)) for key, part in value.items() if key not in shared}
 
 
 def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[ProviderState]]:

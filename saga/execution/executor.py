@@ -15,13 +15,14 @@ A workflow reset rewinds the ledger, but not the effects of later calls. ``reset
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 
 from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.rollback import hold_residuals, keep_finished, roll_back, undo_all_steps
+from countermand.saga.execution.rollback import hold_residuals, roll_back, undo_all_steps
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_runner import StepRunner
@@ -140,7 +141,7 @@ class SagaExecutor:
     def record_kept_part(self) -> None:
         """Record that the saga continues a run whose earlier calls another saga has kept.
 
-        If this saga fails too, ``keep_finished`` then ends it as ``kept``, even if none of its own calls has finished.
+        If this saga fails too, it then ends as ``kept``, even if none of its own calls has finished.
         A rollback can't reach the other saga's calls, and so ends as ``partly_compensated``.
         """
         self._ledger.continues_kept = True
@@ -315,8 +316,7 @@ class SagaExecutor:
 
         If the saga ``keeps_calls``, this undoes only the calls that have no known outcome.
         """
-        undo = keep_finished if self._keeps_calls() else roll_back
-        return await self._undo_and_close(cause, undo)
+        return await self._undo_and_close(cause, partial(roll_back, keeps_calls=self._keeps_calls))
 
     def require_four_eyes(self) -> None:
         """Store in the saga's record that a job which revokes it needs the confirmation of a second person."""

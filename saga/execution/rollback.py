@@ -13,6 +13,7 @@ A saga whose pivot may have taken effect is not rolled back. If that call's outc
 it until its request can no longer arrive. Other unanswered calls are undone and then rechecked (``step.py``).
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 
@@ -34,19 +35,22 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 
-async def roll_back(ledger: SagaLedger) -> None:
-    """Undo a saga. Past its pivot, where nothing may be undone, end it as needing attention."""
+async def roll_back(ledger: SagaLedger, keeps_calls: Callable[[], bool]) -> None:
+    """Undo a saga, unless it ``keeps_calls``. Past its pivot, where nothing may be undone, it needs attention."""
     await _find_outcomes(ledger)
-    await _undo_unless_pivoted(ledger)
+    # Only now, because a call that was running may have completed a group of ``all_or_none``.
+    if keeps_calls():
+        await _keep_finished(ledger)
+    else:
+        await _undo_unless_pivoted(ledger)
 
 
-async def keep_finished(ledger: SagaLedger) -> None:
+async def _keep_finished(ledger: SagaLedger) -> None:
     """End a saga whose finished calls stay in effect. Any other call is undone, or becomes a residual.
 
     Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
     ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
     """
-    await _find_outcomes(ledger)
     finished = [step for step in ledger.steps if step.is_finished]
     # A reservation against a daily limit is only bookkeeping, and not worth keeping by itself.
     has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)

@@ -60,7 +60,7 @@ UndoEvidence = Literal["returned", "verified", "doubtful"]
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
 
-RESERVE_LIMIT = "reserve_limit"
+RESERVE_LIMIT = "countermand_reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit.
 
 It has no effect at a provider, so notices, summaries and previews leave it out.

@@ -343,9 +343,9 @@ class PolicyGuard:
         await self.saga.commit()
 
     def is_complete(self) -> bool:
-        """Whether ``all_or_none`` allows the finished calls to stay if the saga stops now.
+        """Whether ``all_or_none`` allows the finished calls of a saga that has stopped to stay.
 
-        A call that is queued, pending or running would be dropped or undone, and could leave half of its group.
+        A call without a result will be undone, which could leave half of its group.
         """
         steps = [step for group in self.policy.all_or_none for tool in group for step in self.spending.steps(tool)]
         are_answered = all(step.forward.outcome is CallOutcome.DONE for step in steps)

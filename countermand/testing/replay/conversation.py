@@ -136,7 +136,7 @@ class UnattendedConversation:
         if resume:
             only_answer = resume.get(thread.interrupts[0].id) if len(thread.interrupts) == 1 else None
             # Without its id if possible, since a subgraph with ``checkpointer=False`` asks under a new id each time.
-            return _resume(only_answer or resume, current(message.update))
+            return _resume(resume if only_answer in (None, {}) else only_answer, current(message.update))
 
         given: Any = current(message.input)
         if given and self._bundle.served and isinstance(self._graph.channels.get("messages"), LastValue):

@@ -11,6 +11,7 @@ import pytest
 from countermand import Countermand, Limits, Policy, SagaState, Selection
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.policy import Limit, Money, ReserveLimit
 from countermand.saga.model.types import CallOutcome, JsonObject, Principal, StepContext
@@ -152,7 +153,7 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     result = await (await saga_env.start_turn(TEXT, model=model, graph=desk, tenant=tenant)).result()
 
-    assert [step.tool for step in result.saga.steps].count("reserve_limit") == 1
+    assert [step.tool for step in result.saga.steps].count(RESERVE_LIMIT) == 1
     assert await active_kinds(saga_env) == ["payment"]
 
 

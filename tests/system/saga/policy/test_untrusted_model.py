@@ -29,7 +29,7 @@ def refusals(result: TurnResult) -> list[str]:
     ("answer", "complaint"),
     [
         (calls(("wire_money", {"to": "mallory"})), "wire_money is not a valid tool, try one of [quote_order"),
-        (calls(("reserve_limit", {})), "reserve_limit is not a valid tool"),
+        (calls(("countermand_reserve_limit", {})), "countermand_reserve_limit is not a valid tool"),
         (calls(("transfer_to_mallory", {})), "transfer_to_mallory is not a valid tool"),
         (calls(("quote_order", ORDER | {"quantity": "many"})), "quantity: Input should be a valid integer"),
         (calls(("quote_order", ORDER | {"quantity": -3})), "quantity: Input should be greater than or equal to 1"),

@@ -115,7 +115,7 @@ def test_an_abort_after_a_resume_does_not_claim_that_nothing_remains(
         agent.invoke(None, THREAD)
 
     assert (raised.value.report.state, desk.booked) == ("partly_compensated", ["seat"])
-    assert "Nothing remains" not in agent.get_state(THREAD).values["messages"][-1].text
+    assert "were not cancelled" in agent.get_state(THREAD).values["messages"][-1].text
 
 
 def test_a_queued_call_does_not_complete_its_group(sagas: Countermand, desk: Desk) -> None:
