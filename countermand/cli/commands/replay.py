@@ -24,6 +24,7 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.runtime.databases import open_checkpoints
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.serialization import well_formed
 from countermand.testing.replay.bundle import CONTAINS, ReplayBundle, load_bundle
@@ -125,7 +126,10 @@ async def _bundle_of(sagas: Countermand, conversation: str, graph: str) -> Repla
     async with temporal_client(sagas.settings, sagas.tools) as client:
         with closing(await asyncio.to_thread(open_checkpoints, sagas.settings)) as store:
             runs = await asyncio.to_thread(read_conversation, store, well_formed(conversation))
-        return await make_bundle(client, runs, graph)
+        try:
+            return await make_bundle(client, runs, graph)
+        except CountermandError as error:
+            raise CommandError(f"{conversation}: {error}") from error
 
 
 @replay.command
