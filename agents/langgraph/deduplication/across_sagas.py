@@ -344,9 +344,10 @@ class ResidualEffects:
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
-        if any(_is_call(step, tool, args) for step in self.calls):
-            # A customer may read this. The notice of the earlier saga has its reference.
-            return "the same request was made before and may have gone through, so it can't be repeated yet"
+        for step in self.calls:
+            if _is_call(step, tool, args):
+                # A customer may read this.
+                return f"the same request may have gone through as {step.call.saga_id}, so it can't be repeated yet"
         return ""
 
 
