@@ -347,7 +347,7 @@ class ResidualEffects:
         for step in self.calls:
             if _is_call(step, tool, args):
                 # A customer may read this.
-                return f"the same request may have gone through as {step.call.saga_id}, so it can't be repeated yet"
+                return f"the same request may still be in effect as {step.call.saga_id}, so it can't be repeated yet"
         return ""
 
 

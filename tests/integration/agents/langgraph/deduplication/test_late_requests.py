@@ -61,5 +61,5 @@ def test_after_a_call_in_doubt_only_an_equal_call_is_refused(sagas: Countermand,
     *_, refusal, answer = agent.invoke({"messages": [HumanMessage("book:lost")]}, THREAD)["messages"]
 
     assert desk.booked == ["room"]
-    assert "may have gone through" in refusal.text
+    assert "may still be in effect" in refusal.text
     assert answer.text == "Done."
