@@ -126,7 +126,7 @@ def test_a_queued_call_does_not_complete_its_group(sagas: Countermand, desk: Des
         sent.append(what)
 
     graph = desk.agent("book:seat", "send_ticket:seat", "!", tools=[send_ticket])
-    agent = sagas.wrap(graph, rollback="on_request", policy=Policy(all_or_none=[("book", "send_ticket")]))
+    agent = sagas.wrap(graph, rollback="on_request", policy=Policy(all_or_none=(("book", "send_ticket"),)))
 
     with pytest.raises(LookupError):
         agent.invoke(GO)
