@@ -196,6 +196,7 @@ class SagaExecutor:
             session=self._session,
             agent=agent,
             rule=rule,
+            continues_kept=self._ledger.continues_kept,
             locks=locks,
             retransmission_time=self.options.retransmission_time,
         )

@@ -79,7 +79,7 @@ class SagaLedger:
         self.locks = StepLocks()
         self.state = SagaState.OPEN
         self.failure: RollbackCause | None = None
-        self.continues_kept = False
+        self.continues_kept = any(step.call.continues_kept for step in steps)
         self.undeclared: tuple[str, ...] = ()
         self.response: JsonObject = {}
         self.thread = ""
@@ -114,6 +114,11 @@ class SagaLedger:
         The cancel may arrive together with the end of a step's wait, before the rollback has stopped that step.
         """
         return not self.pivoted and workflow.cancellation_reason() is not None
+
+    @property
+    def state_once_undone(self) -> SagaState:
+        """The saga's state once its own steps are undone. If it continues a kept run, the earlier calls remain."""
+        return SagaState.PARTLY_COMPENSATED if self.continues_kept else SagaState.COMPENSATED
 
     def fail(self, cause: RollbackCause) -> SagaFailed:
         """Fail the saga: it takes no further steps and can only be rolled back. The first cause is kept.

@@ -141,7 +141,9 @@ class ResidualsInput(FrozenModel):
     saga_id: str
     cause: RollbackCause | None
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
-    final_state: SagaState = Field(default=SagaState.COMPENSATED, description="The saga's state once all are resolved.")
+    final_state: SagaState | None = Field(
+        default=None, description="The saga's state once all are resolved; by default that of a finished rollback."
+    )
     options: SagaOptions = SagaOptions()
 
 
@@ -567,7 +569,7 @@ class ResidualsWorkflow:
         if self._accepted:
             return SagaState.COMMITTED
         state = rollback_state(self._steps, revoked=self._revoked)
-        final_state = self._start.final_state
+        final_state = self._start.final_state or self._ledger.state_once_undone
         if state is SagaState.COMPENSATED:
             return final_state
         if state is SagaState.PARTLY_COMPENSATED and final_state is SagaState.KEPT:

@@ -13,7 +13,7 @@ A saga whose pivot may have taken effect is not rolled back. If that call's outc
 it until its request can no longer arrive. Other unanswered calls are undone and then rechecked (``step.py``).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
@@ -51,9 +51,8 @@ async def _keep_finished(ledger: SagaLedger) -> None:
     Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
     ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
     """
-    finished = [step for step in ledger.steps if step.is_finished]
-    # A reservation against a daily limit is only bookkeeping, and not worth keeping by itself.
-    has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)
+    finished = _finished_steps(ledger.steps)
+    has_effects = ledger.continues_kept or bool(finished)
     if ledger.failure is None or not has_effects:
         # There is nothing to keep, so this is an ordinary rollback.
         await _undo_unless_pivoted(ledger)
@@ -68,6 +67,13 @@ async def _keep_finished(ledger: SagaLedger) -> None:
     await undo_in_reverse(ledger)
     state = rollback_state(ledger.steps, revoked=False)
     ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
+
+
+def _finished_steps(steps: Sequence[SagaStep]) -> list[SagaStep]:
+    """The finished steps, without the reservations against a daily limit that no finished purchase follows."""
+    finished = [step for step in steps if step.is_finished]
+    last_purchase = max((step.no for step in finished if step.tool.price is not None), default=0)
+    return [step for step in finished if step.tool.name != RESERVE_LIMIT or step.no < last_purchase]
 
 
 async def _find_outcomes(ledger: SagaLedger) -> None:
@@ -148,15 +154,10 @@ async def undo_all_steps(ledger: SagaLedger) -> None:
     # Past the pivot, only a revocation gets here.
     state = rollback_state(ledger.steps, revoked=ledger.pivoted)
     if state is SagaState.COMPENSATED:
-        state = _state_once_undone(ledger)
+        state = ledger.state_once_undone
     # A saga that is still compensating must not enter that state again, which would publish it a second time.
     if state is not ledger.state:
         ledger.enter(state)
-
-
-def _state_once_undone(ledger: SagaLedger) -> SagaState:
-    """The state of a saga whose own steps are undone. If it continues a kept run, that run's earlier calls remain."""
-    return SagaState.PARTLY_COMPENSATED if ledger.continues_kept else SagaState.COMPENSATED
 
 
 async def undo_in_reverse(ledger: SagaLedger) -> None:
@@ -220,7 +221,7 @@ async def hold_residuals(ledger: SagaLedger) -> None:
         saga_id=ledger.saga_id,
         cause=ledger.failure,
         steps=steps,
-        final_state=SagaState.KEPT if keeps_calls else _state_once_undone(ledger),
+        final_state=SagaState.KEPT if keeps_calls else ledger.state_once_undone,
         options=ledger.options,
     )
 

@@ -162,6 +162,7 @@ class StepContext(FrozenModel):
         request: The id that a client gave to the call.
         agent: The agent that chose the call, if any.
         rule: The policy's rule that allowed the call.
+        continues_kept: Whether an earlier saga has kept the calls that its run made before; for internal use.
         locks: The step's locks.
         reference: The provider's id for the call, if it was ``Pending``.
         undo_reference: The provider's id for the undo, while that is ``Pending``.
@@ -192,6 +193,7 @@ class StepContext(FrozenModel):
     request: str | None = Field(default=None, exclude_if=lambda request: request is None)
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     rule: str = "allowlist"
+    continues_kept: bool = Field(default=False, exclude_if=lambda continues_kept: not continues_kept)
     locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks)
     reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     undo_reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)

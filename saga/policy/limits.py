@@ -71,7 +71,7 @@ def _of_tool_that_spent_most(expenses: list[StepExpense]) -> list[StepExpense]:
 
 
 class InheritedSpending(FrozenModel):
-    """The calls of a saga that stopped after its pivot. They also count in the later saga that finishes the same run.
+    """The calls of a saga that was kept, or stopped after its pivot. They count in the saga that continues its run.
 
     Attributes:
         calls: The tool and the purchase of each call.
@@ -147,9 +147,12 @@ class SpendingTracker:
         return expenses
 
     def for_successor(self) -> InheritedSpending:
-        """The calls and expenses that count, for a later saga that finishes this saga's run."""
-        calls = [(call.tool, purchase_of(step.tool, step.args)) for step, call in self._calls.items() if _counts(step)]
-        return InheritedSpending(calls=tuple(calls), spent=tuple(self.expenses()))
+        """The calls of this saga's run that are certainly in effect, for a later saga that continues that run."""
+        steps = [step for step in self._calls if step.is_finished]
+        calls = [(self._calls[step].tool, purchase_of(step.tool, step.args)) for step in steps]
+        return InheritedSpending(
+            calls=(*self.inherited.calls, *calls), spent=(*self.inherited.spent, *self.expenses(steps))
+        )
 
     def needs_price(self, call: ValidatedCall) -> bool:
         """Whether a limit depends on what a call costs."""

@@ -400,7 +400,7 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
         cause=RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
         steps=(step,),
         # Once the step is resolved, the saga returns to the state that it has now.
-        final_state=saga.residuals or saga.state or SagaState.COMPENSATED,
+        final_state=saga.residuals or saga.state,
         # A saga without a state has published no search attributes, so its server may lack them.
         options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
     )

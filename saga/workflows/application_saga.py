@@ -26,7 +26,15 @@ from countermand.saga.execution.size_limits import repeated_steps
 from countermand.saga.execution.step_state import ClientCallOptions
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import as_time
-from countermand.saga.model.reports import LASTING, CauseKind, PendingStep, RollbackCause, SagaState, can_go_forward
+from countermand.saga.model.reports import (
+    LASTING,
+    CauseKind,
+    PendingStep,
+    RollbackCause,
+    SagaState,
+    can_go_forward,
+    keeps_calls,
+)
 from countermand.saga.model.tool_descriptor import AnyObject
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, JsonObject
@@ -297,7 +305,8 @@ class ApplicationSaga:
         undeclared = delta.changes.get(UNDECLARED)
         if isinstance(undeclared, list):
             self._saga.record_undeclared(tuple(map(str, undeclared)))
-        if delta.changes.get(CONTINUES_KEPT):
+        if kept := delta.changes.get(CONTINUES_KEPT):
+            self._guard.spending.inherited = InheritedSpending.model_validate(kept)
             self._saga.record_kept_part()
 
     def _learn(self, seen: SessionPolicyState) -> None:
@@ -342,11 +351,12 @@ class ApplicationSaga:
     def _how_it_ended(self) -> TransactionResult:
         """The saga's report, with what the client's next saga, or a repeat of its request, needs to know."""
         report = self._saga.report()
+        may_be_continued = can_go_forward(report) or keeps_calls(report)
         return TransactionResult(
             report=report,
             session=self._guard.session_state(),
-            # After a stop past the pivot, another saga may finish the run, under the same limits.
-            spending_to_inherit=self._guard.spending.for_successor() if can_go_forward(report) else InheritedSpending(),
+            # Another saga may finish the run, under the same limits.
+            spending_to_inherit=self._guard.spending.for_successor() if may_be_continued else InheritedSpending(),
             answer=self._end.answer if self._end and self._end.commit else {},
             repeated=repeated_steps(self._saga.steps),
         )

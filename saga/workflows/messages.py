@@ -35,7 +35,7 @@ DECISION = "decision"
 """The client state key that says how the agent, or a check, wants the saga to end: a ``RequestedOutcome``."""
 
 CONTINUES_KEPT = "continues_kept"
-"""The client state key that says that the client's run was stopped before, and an earlier saga has kept its calls."""
+"""The client state key for the calls of the client's run that an earlier saga has kept: an ``InheritedSpending``."""
 
 RollbackMode = Literal["on_refusal", "on_error", "on_request"]
 """What rolls a run back; see ``Countermand.wrap``."""
@@ -256,7 +256,7 @@ class EndRequest(ClientRequest):
 class TransactionResult(FrozenModel):
     """How a transaction ended, and the state for the client's next one.
 
-    ``spending_to_inherit`` is set if it stopped after its pivot, so that the next one may finish its run.
+    ``spending_to_inherit`` has the calls that stay although it did not commit, for a saga that continues its run.
     """
 
     report: SagaReport

@@ -66,6 +66,7 @@ from countermand.agents.langgraph.task_positions import (
 from countermand.saga.audit.entries import digest
 from countermand.saga.client.state_sync import ClientStateSync
 from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.limits import InheritedSpending
 from countermand.saga.workflows.messages import (
     CONTINUES_KEPT,
     DECISION,
@@ -74,6 +75,7 @@ from countermand.saga.workflows.messages import (
     ClientStateDelta,
     RequestedOutcome,
     ResumeState,
+    TransactionResult,
 )
 from countermand.tools import name_index
 
@@ -118,7 +120,7 @@ class CallLog:
     Attributes:
         records: The calls, in the order in which they were first made.
         requested_outcome: How the agent, or the user's ``check`` function, wants the saga to end.
-        continues_kept: Whether the run was stopped before, and an earlier saga has kept its calls.
+        kept_calls: If the run was stopped before, the calls that earlier sagas have kept.
         unfinished: The agents that have stopped early, and the tasks that wait.
         undeclared: The names of the tools that have run outside the saga.
         risk: For a served run, why no other run could safely continue from its checkpoint.
@@ -129,7 +131,7 @@ class CallLog:
     def __init__(self) -> None:
         self.records: list[CallRecord] = []
         self.requested_outcome = RequestedOutcome()
-        self.continues_kept = False
+        self.kept_calls: InheritedSpending | None = None
         self.unfinished = UnfinishedWork()
         self.undeclared: set[str] = set()
         self.risk = ""
@@ -202,7 +204,7 @@ class CallLog:
         state = dict(progress.client_state)
         self._runs = _GraphRunsState.model_validate(state.pop(_RUNS, {}))
         requested_outcome = RequestedOutcome.model_validate(state.pop(DECISION, {}))
-        continues_kept = bool(state.pop(CONTINUES_KEPT, False))
+        kept_calls = state.pop(CONTINUES_KEPT, None)
         unfinished = state.pop(_UNFINISHED, {})
         undeclared = cast("list[str]", state.pop(UNDECLARED, []))
         state.pop(RISK, None)  # This key is for a served turn's workflow, and must not be parsed as a call below.
@@ -211,11 +213,11 @@ class CallLog:
             # A replay reuses the results of that saga, but is judged by what it does itself.
             self._runs.replays = True
             self.requested_outcome = RequestedOutcome()
-            self.continues_kept = False
+            self.kept_calls = None
             self.unfinished.load({})
         else:
             self.requested_outcome = requested_outcome
-            self.continues_kept = continues_kept
+            self.kept_calls = InheritedSpending.model_validate(kept_calls) if kept_calls else None
             self.unfinished.load(unfinished)
             self.undeclared.update(undeclared)
 
@@ -245,14 +247,14 @@ class CallLog:
         record.restore(tool=name_index.current_name(record.tool), closed_saga=committed_in or finishes)
         self.records.append(record)
 
-    def continue_kept(self, progress: ResumeState, saga_id: str) -> None:
+    def continue_kept(self, progress: ResumeState, ended: TransactionResult) -> None:
         """Restore the call log of a run that was stopped with its effects kept.
 
         Unlike a replay, the new run has to account for those effects, and to finish what was unfinished.
         """
-        self.load(progress, committed_in=saga_id)
+        self.load(progress, committed_in=ended.report.id)
         self.unfinished.load(progress.client_state.get(_UNFINISHED, {}))
-        self.continues_kept = True
+        self.kept_calls = ended.spending_to_inherit.renamed(name_index.new_names())
 
     def offer(self, progress: ResumeState, saga_id: str) -> None:
         """Add the effects of a saga that another branch of the thread committed, so that equal calls reuse them."""
@@ -315,8 +317,8 @@ class CallLog:
         state: JsonObject = {_RUNS: self._runs.model_dump(mode="json")}
         if requested_outcome := self.requested_outcome.model_dump(exclude_defaults=True):
             state[DECISION] = requested_outcome
-        if self.continues_kept:
-            state[CONTINUES_KEPT] = True
+        if self.kept_calls:
+            state[CONTINUES_KEPT] = self.kept_calls.model_dump(mode="json")
         unfinished = self.unfinished.dump()
         if unfinished or self._state_sync.has_sent(_UNFINISHED):
             state[_UNFINISHED] = unfinished
@@ -722,7 +724,7 @@ class CallLog:
         The calls of an earlier saga count only if this run completes that saga's run, and not if it merely reuses them.
         """
         done = [record for record in self.records if record.done and not record.superseded]
-        if self.continues_kept:
+        if self.kept_calls:
             return [record for record in done if not record.is_from_earlier_turn]
         return [record for record in done if not record.committed_in or record.committed_in == self.finishes]
 

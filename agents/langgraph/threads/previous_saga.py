@@ -247,7 +247,7 @@ async def _resume_ended(
     if report.state in LASTING and not _has_dropped_calls(progress):
         transaction.earlier.inherit(ended.session)
         origin = origin.with_saga_ref(committed=without_repeats(*saga_ref.committed, saga_ref.saga))
-        return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
+        return await _reuse_calls(transaction, origin, progress, ended, is_kept=report.state is SagaState.KEPT)
 
     if can_go_forward(report) and _can_be_finished(progress):
         return await _go_forward(transaction, origin, progress, ended)
@@ -279,7 +279,12 @@ def _may_have_changed(report: SagaReport) -> bool:
 
 
 async def _reuse_calls(
-    transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, *, is_kept: bool
+    transaction: Transaction,
+    origin: StartingCheckpoint,
+    progress: ResumeState,
+    ended: TransactionResult,
+    *,
+    is_kept: bool,
 ) -> CheckpointSagaRef:
     """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
     saga_ref = origin.saga_ref
@@ -292,7 +297,7 @@ async def _reuse_calls(
         # The run continues where it has stopped. One that names its checkpoint is a replay.
         if not transaction.saga_client.started:
             transaction.switch_to(continuation)
-        transaction.call_log.continue_kept(progress, saga_ref.saga)
+        transaction.call_log.continue_kept(progress, ended)
         transaction.call_log.unfinished.dismiss_waiting(saga_ref.run)
     else:
         transaction.call_log.load(progress, committed_in=saga_ref.saga)
@@ -369,7 +374,7 @@ def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
     if progress.ended is None or progress.ended.report.state is not SagaState.COMPENSATED:
         return False
     call_log = CallLog.of(progress)
-    if call_log.continues_kept:
+    if call_log.kept_calls:
         # The run also has the calls of an earlier, kept saga. A run that starts over would not know of those.
         return False
     # A checkpoint also holds the results of the next superstep's finished tasks.

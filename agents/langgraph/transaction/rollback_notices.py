@@ -19,6 +19,7 @@ from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.masking import masked
@@ -90,10 +91,11 @@ def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:
     report = report.for_customer()
     calls = {step.call.step_key: describe_call(step.tool, step.args) for step in steps}
     why, uncovered = (report.cause.message, report.cause.uncovered) if report.cause else (report.state, "")
-    undone = ", ".join(calls.get(step.key, step.tool) for step in report.steps if step.was_undone)
+    made = [step for step in report.steps if step.tool != RESERVE_LIMIT]
+    undone = ", ".join(calls.get(step.key, step.tool) for step in made if step.was_undone)
 
     if keeps_calls(report):
-        kept = ", ".join(calls.get(step.key, step.tool) for step in report.steps if step.is_finished)
+        kept = ", ".join(calls.get(step.key, step.tool) for step in made if step.is_finished)
         sentences = [f"This transaction was not completed ({why}). These calls stay in effect: {kept or 'all'}."]
     elif report.state is SagaState.NEEDS_ATTENTION and not undone:
         sentences = [f"This transaction was stopped ({why})."]
@@ -104,7 +106,7 @@ def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:
         sentences.append(f"Undone: {undone}.")
     if label := _RESIDUAL_LABELS.get(report.state):
         left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in report.residuals)
-        sentences.append(f"{'Not final yet' if only_watches(report) else label}: {left or 'its effects'}.")
+        sentences.append(f"{'Not final yet' if only_watches(report) else label}: {left or 'its other effects'}.")
     if uncovered:
         sentences.append(uncovered)
     elif report.state is SagaState.COMPENSATED:

@@ -3,6 +3,7 @@
 """``rollback=``: what undoes a run, and how a run is reported that has failed and stays in effect."""
 
 import uuid
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -16,7 +17,11 @@ from langgraph.types import RetryPolicy
 
 from countermand import (
     Countermand,
+    Limit,
+    Limits,
+    Money,
     Policy,
+    Principal,
     SagaRolledBack,
     ToolRefused,
     abort_transaction,
@@ -24,6 +29,7 @@ from countermand import (
     irreversible,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
+from countermand.saga.recovery.terminated_saga import recover
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
 
 
@@ -116,6 +122,73 @@ def test_an_abort_after_a_resume_does_not_claim_that_nothing_remains(
 
     assert (raised.value.report.state, desk.booked) == ("partly_compensated", ["seat"])
     assert "were not cancelled" in agent.get_state(THREAD).values["messages"][-1].text
+
+
+def resumable(desk: Desk, *later: Any, tools: Sequence[Any] = ()) -> Any:
+    """An agent that books a seat and fails, and whose model continues with ``later`` once it is resumed."""
+    model = says(asks("book", what="seat"), LookupError(), *later)
+    return create_agent(model, [desk.book, *tools], checkpointer=InMemorySaver())
+
+
+def test_revoking_a_resumed_run_does_not_claim_that_nothing_remains(sagas: Countermand, desk: Desk) -> None:
+    with Countermand(desk.book, settings=sagas.settings, name=uuid.uuid4().hex) as own:
+        agent = own.wrap(resumable(desk, asks("book", what="room"), "Done."), rollback="on_request")
+        with pytest.raises(LookupError):
+            agent.invoke(GO, THREAD)
+        resumed = own.report(agent.invoke(None, THREAD))
+        assert resumed
+
+        revoked = own.revoke(resumed.id, by="ada", reason="not wanted")
+
+    assert (revoked.state, desk.booked) == ("partly_compensated", ["seat"])
+
+
+async def test_terminating_a_resumed_run_does_not_claim_that_nothing_remains(sagas: Countermand, desk: Desk) -> None:
+    @irreversible
+    def wire(what: str) -> None:
+        raise AssertionError(f"nobody has approved {what}")
+
+    async with Countermand(desk.book, wire, settings=sagas.settings, name=uuid.uuid4().hex) as own:
+        graph = resumable(desk, asks("book", what="room"), asks("wire", what="deposit"), tools=[wire])
+        agent = own.wrap(graph, rollback="on_request")
+        with pytest.raises(LookupError):
+            await agent.ainvoke(GO, THREAD)
+        paused = await own.areport(await agent.ainvoke(None, THREAD))
+        assert paused
+        client = await own.client()
+
+        await client.get_workflow_handle(paused.id).terminate()
+        await recover(client, paused.id)
+        await client.get_workflow_handle(f"recover/{paused.id}").result()
+
+        assert ((await own.areport(paused.id)).state, desk.booked) == ("partly_compensated", ["seat"])
+
+
+@pytest.mark.parametrize("limits", [Limits(saga=Limit(count=2)), Limits(tools={"book": Limit(count=2)})])
+def test_a_run_that_is_resumed_twice_stays_within_its_limits(sagas: Countermand, limits: Limits) -> None:
+    desk = Desk(price=lambda _call: Money(amount=10, currency="usd"), alternatives=[])
+    graph = resumable(desk, asks("book", what="room"), LookupError(), asks("book", what="table"), "Done.")
+    agent = sagas.wrap(graph, rollback="on_request", policy=Policy(limits=limits))
+    for given in (GO, None):
+        with pytest.raises(LookupError):
+            agent.invoke(given, THREAD)
+
+    agent.invoke(None, THREAD)
+
+    assert desk.booked == ["room", "seat"]
+
+
+def test_a_refused_purchase_of_a_kept_run_does_not_count_against_the_day(sagas: Countermand) -> None:
+    desk = Desk(price=lambda _call: Money(amount=10, currency="usd"), alternatives=[])
+    policy = Policy(limits=Limits(day=Limit(count=2)))
+    options: Any = {"rollback": "on_request", "policy": policy, "principal": Principal(tenant=uuid.uuid4().hex)}
+    with pytest.raises(LookupError) as raised:
+        sagas.wrap(desk.agent("book:seat", "book:car", "!"), **options).invoke(GO)
+
+    sagas.wrap(desk.agent("book:room", "book:table"), **options).invoke(GO)
+
+    assert desk.booked == ["room", "seat"]
+    assert raised.value.__notes__[-1].endswith("These calls stay in effect: book(what='seat').")
 
 
 def test_a_queued_call_does_not_complete_its_group(sagas: Countermand, desk: Desk) -> None:
