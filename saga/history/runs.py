@@ -30,8 +30,8 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
-from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
-from countermand.saga.model.ids import RECOVER, RESIDUALS, SAGA_RUN, execution_of, saga_id_of, workflow_ids_of
+from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted, read_start_input
+from countermand.saga.model.ids import OPTIONS, RECOVER, RESIDUALS, SAGA_RUN, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, ReplacedCall, Residual, RollbackCause, SagaState
 from countermand.saga.model.types import (
     FrozenModel,
@@ -155,15 +155,16 @@ def inherit(own: SagaOptions, options: SagaOptions) -> SagaOptions:
 
 async def _options_of(client: Client, saga_id: str) -> SagaOptions:
     """The options that a saga was started with, from its history or else its record; the defaults if unknown."""
-    first = await if_found(_first_event(client, saga_id))
-    started = first.workflow_execution_started_event_attributes if first else None
-    # A user's workflow passes its options in its code, not in its input.
-    if started is None or started.workflow_type.name not in APPLICATION_WORKFLOWS:
+    run = await describe_workflow(client, saga_id)
+    if run is None:
         closed = await read_closed(client, saga_id)
         return closed.options if closed else SagaOptions()
+    # A user's workflow passes its options in its code, not in its input.
+    if run.workflow_type not in APPLICATION_WORKFLOWS:
+        return await run.memo_value(OPTIONS, SagaOptions(), type_hint=SagaOptions)
 
-    start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
-    return SagaOptions.model_validate(start[0].get("options", {}))
+    start = await read_start_input(client, saga_id, JsonObject)
+    return SagaOptions.model_validate(start.get("options", {}))
 
 
 class StepPayloads(NamedTuple):

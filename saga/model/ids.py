@@ -57,6 +57,9 @@ HELD = "countermand.held"
 STARTED_BY = "countermand.started_by"
 """The memo of a saga that acts for another user than the one who has started it: that starter's ``Principal``."""
 
+OPTIONS = "countermand.options"
+"""The memo of a user's workflow that has passed options to its saga: those ``SagaOptions``, for a recovery."""
+
 SAGA_RUN = "countermand.saga_run"
 """The memo of a retry that has no saga of its own: its run's id, and that of the attempt that has committed."""
 

@@ -15,6 +15,7 @@ from temporalio.exceptions import ApplicationError, is_cancelled_exception
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.ids import OPTIONS
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport, SagaState
 from countermand.saga.model.tool_spec import ArgsT, DeclaredTool, ResultT
@@ -126,6 +127,8 @@ async def workflow_saga(
         yield WorkflowSaga(committed, principal)
         return
 
+    if options is not None:
+        workflow.upsert_memo({OPTIONS: options})
     executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = PolicyGuard(executor, policy or Policy(), served_tools(), SessionPolicyState())
     async with commit_or_roll_back(guard):

@@ -1,8 +1,7 @@
 import asyncio
 import base64
 import uuid
-from collections.abc import AsyncGenerator
-from pathlib import Path
+from functools import partial
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -10,9 +9,9 @@ from temporalio.client import Client
 
 from countermand import SagaReport, SagaState
 from countermand.runtime.worker import build_worker
-from countermand.saga.audit.keys import LocalSigner, create_development_key
+from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision, ResidualsWorkflow
-from countermand.saga.model.ids import RESIDUALS
+from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.residuals_client import NoSuchResidual, ResidualsUnresponsive, decide
@@ -22,7 +21,6 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
-from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
@@ -187,29 +185,31 @@ async def test_an_operator_vouches_with_a_note_and_not_against_the_probe(saga_en
     assert (route.vouched_by, route.verified) == ("grace", True)
 
 
-@pytest.fixture
-async def audited(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
-    """A revocation reads the options of a user's workflow from its record."""
-    create_development_key(tmp_path)
-    async with audited_sagas(temporal_local, world, tmp_path) as env:
-        yield env
-
-
-@pytest.mark.parametrize("revoked", [False, True])
-async def test_a_decision_of_another_user_of_the_machine_is_refused(audited: DemoEnv, revoked: bool) -> None:
+@pytest.mark.parametrize("ending", ["failed", "revoked", "terminated"])
+async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: DemoEnv, ending: str) -> None:
+    client, world = saga_env.client, saga_env.world
     alice, mallory = (LocalSigner(Ed25519PrivateKey.generate()) for _ in range(2))
-    options = audited.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
-    plan, saga_id = Plan(steps=ORDER_PLAN, options=options), audited.new_id()
-    await audited.world.fault("dns.unregister", "decline")
-    if not revoked:
-        await audited.world.fault("payments.capture", "decline")
-    await audited.client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=audited.task_queue)
-    if revoked:
-        await revoke(audited.client, saga_id, by="alice", actor="operator:alice", reason="changed my mind")
+    options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
+    plan, saga_id = Plan(steps=ORDER_PLAN, options=options), saga_env.new_id()
+    await world.fault("dns.unregister", "decline")
+    start = partial(client.start_workflow, PlannedSaga.run, plan, id=saga_id, task_queue=saga_env.task_queue)
+    if ending == "failed":
+        await world.fault("payments.capture", "decline")
+        await (await start()).result()
+    elif ending == "revoked":
+        await (await start()).result()
+        await revoke(client, saga_id, by="alice", actor="operator:alice", reason="changed my mind")
+    else:
+        hang = await world.fault("payments.capture", "hang")
+        handle = await start()
+        await until(lambda: world.fired(hang))
+        await handle.terminate()
+        await recover(client, saga_id)
+        await client.get_workflow_handle(f"{RECOVER}{saga_id}").result()
 
     given = decision(ResidualAction.GIVE_UP, "it may stay")
     for signer in (None, mallory):
         with pytest.raises(NoSuchResidual, match="not signed by the user who started the servers"):
-            await decide(audited.client, saga_id, given, signer)
+            await decide(client, saga_id, given, signer)
 
-    assert (await decide(audited.client, saga_id, given, alice)).settled
+    assert (await decide(client, saga_id, given, alice)).settled
