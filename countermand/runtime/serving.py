@@ -36,6 +36,12 @@ from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
 
 _EXPIRE_EVERY = timedelta(hours=1)
 
+_PATIENT = ConnectionOptions(budget=0.5)
+"""For the commands that have no fallback, unlike a read of the cache.
+
+On a busy machine, the default of 20 ms would drop words from a streamed answer, and let calls bypass a rate limit.
+"""
+
 
 @asynccontextmanager
 async def serving(
@@ -61,6 +67,7 @@ async def serving(
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
         cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
         redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
+        patient = await stack.enter_async_context(RedisConnection(endpoints.redis_url, _PATIENT, cipher=cipher))
         audit = await asyncio.to_thread(open_audit_log, settings)
         stack.push_async_callback(asyncio.to_thread, audit.close)
 
@@ -72,15 +79,6 @@ async def serving(
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
-        rate_limits: dict[str, ReserveSlot] = {}
-        if settings.provider_rates:
-            # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
-            # miss, but a timeout here would let a call bypass the limit that all processes share.
-            patient = await stack.enter_async_context(
-                RedisConnection(endpoints.redis_url, ConnectionOptions(budget=0.5))
-            )
-            rate_limits = _provider_rate_limits(patient, settings)
-
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
         expiry = asyncio.create_task(_keep_deleting_expired(checkpoints, audit.record_retention))
@@ -89,7 +87,7 @@ async def serving(
         plugin = CountermandPlugin(
             tools,
             cache=cache,
-            feed=SessionFeed(redis),
+            feed=SessionFeed(patient),
             audit=audit,
             notify=settings.notify_urls.get_secret_value().split(),
             site=settings.web_url,
@@ -97,7 +95,7 @@ async def serving(
             checkpointer=checkpoints,
             cipher=cipher,
         )
-        plugin.pipeline.rate_limits = rate_limits
+        plugin.pipeline.rate_limits = _provider_rate_limits(patient, settings)
         if activities is not None:
             _add_activities(plugin, activities)
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]

@@ -34,10 +34,13 @@ async def test_a_response_is_shown_while_it_is_streamed(
     async with commands.in_terminal("chat", "--model", "openai:gpt-local") as terminal:
         await terminal.shows("you> ")
         provider.may_finish.clear()
-        terminal.type("who are you?\n")
-        await terminal.shows("Countermand's stub model")
-        assert "two load balancers" not in terminal.shown
-        provider.may_finish.set()
+        try:
+            terminal.type("who are you?\n")
+            await terminal.shows("Countermand's stub model")
+            assert "two load balancers" not in terminal.shown
+        finally:
+            # The package's other tests share the provider.
+            provider.may_finish.set()
         await terminal.shows("two load balancers")
         await terminal.shows("you> ")
         terminal.type("\x04")
