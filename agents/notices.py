@@ -175,7 +175,8 @@ _LIST_BY_STATUS = {
     ResidualStatus.SECOND_CHECK: "uncertain",
     ResidualStatus.WATCHING: "uncertain",
     ResidualStatus.IN_DOUBT: "uncertain",
-    ResidualStatus.CONFLICT: "remaining",
+    # Somebody has changed the object since, and may have cancelled it.
+    ResidualStatus.CONFLICT: "uncertain",
     ResidualStatus.FAILED: "remaining",
     ResidualStatus.IN_EFFECT: "remaining",
 }
@@ -231,7 +232,7 @@ def _effects_by_list(
     list_by_status = _LIST_BY_STATUS
     if any(each.conflict == NOT_UNDOABLE for each in report.residuals):
         # The customer must not be promised a refund for goods that have shipped.
-        list_by_status = {**_LIST_BY_STATUS, ResidualStatus.WAITING: "remaining"}
+        list_by_status = {**_LIST_BY_STATUS, ResidualStatus.CONFLICT: "remaining", ResidualStatus.WAITING: "remaining"}
     for each in report.residuals:
         list_names[each.key, each.tool] = "uncertain" if each.key in unanswered else list_by_status[each.status]
 

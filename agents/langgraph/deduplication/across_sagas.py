@@ -303,9 +303,11 @@ def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
 def _can_be_repeated(residual: Residual, tool: ToolSpec | None) -> bool:
     """Whether the call of a residual may be made again: no effect is known to remain, and the saga only rechecks."""
     if residual.status is ResidualStatus.WATCHING:
-        # A request that got no response may still reach the provider, and the saga would then undo it. Unless that undo
-        # finds its effect by the idempotency key, it could hit the effect of the new call.
-        return tool is not None and tool.undo is not None and tool.undoes_by_key
+        if tool is None or tool.undo is None:
+            return False
+        # A request that got no response may still reach the provider, and the saga would then undo it. Unless it finds
+        # that effect by its key, it could hit the effect of the new call.
+        return tool.undoes_by_key or (tool.probe_by == "key" and tool.undoes_by_id)
     # With this status, the call was undone, and the saga only rechecks that its effect is gone.
     return residual.status is ResidualStatus.SECOND_CHECK
 

@@ -10,7 +10,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, SagaRolledBack, SagaState, StepContext, compensable
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient
 
 
@@ -63,3 +63,29 @@ def test_after_a_call_in_doubt_only_an_equal_call_is_refused(sagas: Countermand,
     assert desk.booked == ["room"]
     assert "may still be in effect" in refusal.text
     assert answer.text == "Done."
+
+
+def test_a_customer_may_try_again_if_a_late_request_would_be_found_by_its_key(sagas: Countermand, desk: Desk) -> None:
+    orders: set[str] = set()
+    faults = [TimeoutError()]
+
+    @compensable(
+        undo=lambda call: orders.discard(call.result),
+        undo_by="id",
+        probe=lambda call: call.key if call.key in orders else None,
+        probe_by="key",
+        max_attempts=1,
+    )
+    def order(step: StepContext) -> str:
+        if faults:
+            raise faults.pop()
+        orders.add(step.key)
+        return step.key
+
+    agent = sagas.wrap(desk.agent("order:", tools=[order], checkpointer=InMemorySaver()))
+    with pytest.raises(SagaRolledBack, match="watching"):
+        agent.invoke(GO, THREAD)
+
+    agent.invoke(GO, THREAD)
+
+    assert len(orders) == 1
