@@ -4,12 +4,13 @@ A misspelled name would silently switch a protection off. So every name is check
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import is_dataclass, replace
 from datetime import datetime, time
 from decimal import Decimal
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
+from typing_extensions import is_typeddict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import FIELD, arguments_in
@@ -59,12 +60,23 @@ def _check_template(tool: ToolSpec, option: str, template: str) -> None:
             case ["args", argument, *nested]:
                 if argument not in arguments or not at_any_depth.issuperset(nested):
                     raise ToolDeclarationError(f"{subject}, but {path!r} is not one of its arguments")
+                field = tool.args.model_fields.get(argument)
+                if field and not nested and _holds_records(field.annotation):
+                    # A JSON object stands for its keys, which are the same in every call.
+                    raise ToolDeclarationError(f"{subject}, but {path!r} has fields: name one, as in {path}.id")
             case _:
                 raise ToolDeclarationError(f"{subject}: {_ADVISE_TEMPLATE}")
 
     fixed_text = FIELD.sub("", template)
     if "{" in fixed_text or "}" in fixed_text:
         raise ToolDeclarationError(f"{subject}, which has an unmatched brace")
+
+
+def _holds_records(hint: object) -> bool:
+    """Whether a type is a model, a dataclass or a TypedDict, also in a list or a union. A dict of them has its keys."""
+    if isinstance(hint, type) and (issubclass(hint, BaseModel) or is_dataclass(hint) or is_typeddict(hint)):
+        return True
+    return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
 
 
 def _check_identifies_action(tool: ToolSpec, argument: str) -> None:

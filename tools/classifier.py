@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from subprocess import CompletedProcess
+from numbers import Number
 from typing import Any, cast, get_args
 
 from pydantic import BaseModel
@@ -46,11 +46,21 @@ from countermand.tools.callbacks import call_function
 from countermand.tools.matches import Matches
 from countermand.tools.options import AllOptions, Callback, ErrorClass, Predicate
 from countermand.tools.raised_errors import ToolErrorClassifier
-from countermand.tools.results import ResultSerializer, as_text, failure_in, fault_in, finished, is_sentence
+from countermand.tools.results import (
+    ResultSerializer,
+    as_text,
+    failure_in,
+    fault_in,
+    finished,
+    is_response,
+    is_sentence,
+)
 
 AsyncCallback = Callable[[Call], Awaitable[object]]
 
 _ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
+
+_ADVISE_NO_ZERO = "it returned 0: return None for no effect, or ProbeResult(ProbeAnswer.LANDED, 0) for that result"
 
 _WRONG_SHAPE = (AttributeError, LookupError, TypeError)
 """What a function raises for a value that it was not written for."""
@@ -102,7 +112,7 @@ class OutcomeClassifier:
         )
 
     def probe_result(self, call: Call, returned: object) -> ProbeResult[BaseModel]:
-        """Judge a probe's answer: a result, ``Matches``, True, a false value, or a ``ProbeResult``."""
+        """Judge a probe's answer: a result, ``Matches``, True, an empty value, or a ``ProbeResult``."""
         if isinstance(returned, Matches):
             return self._new_matches(call, returned)
         if isinstance(returned, Failed):
@@ -112,6 +122,10 @@ class OutcomeClassifier:
         if returned is True:
             return ProbeResult(ProbeAnswer.LANDED, self.results.record_found(None))
 
+        if isinstance(returned, Number) and returned is not False and not returned:
+            # It may be a count of effects, or the balance that the call has left.
+            raise BrokenCallback(for_developer("its probe has failed", _ADVISE_NO_ZERO))
+
         # Use the length where there is one: a data frame has no truth value.
         is_empty = len(returned) == 0 if isinstance(returned, Sized) else not finished(returned)
         # A response of ``requests`` is false if its status is an error.
@@ -120,13 +134,14 @@ class OutcomeClassifier:
         return self._found(call.with_result(returned))
 
     def _new_matches(self, call: Call, matches: Matches) -> ProbeResult[BaseModel]:
-        """Judge the records that are new since the baseline. The list is complete, so a failed one hides nothing."""
+        """Judge the records that are new since the baseline.
+
+        One that looks refused still counts: it may be a successful order whose status has moved on.
+        """
         baseline = call.step.baseline
         effects = matches.besides((baseline and baseline.earlier) or ())
         # No record of the baseline itself is the call's, so those are not judged.
         is_baseline = baseline is None and self.options.get("probe_by") not in {"key", "reference"}
-        if not is_baseline:
-            effects = {name: each for name, each in effects.items() if not self.matches_refusal(call.with_result(each))}
         match list(effects.values()):
             case []:
                 return ProbeResult(ProbeAnswer.NOT_LANDED)
@@ -163,8 +178,6 @@ class OutcomeClassifier:
 
     def undo_result(self, call: Call, returned: object, *, effect_is_known: bool) -> UndoResult:
         """Judge what an undo returns. It may be a collection of responses, each of which has to be a success."""
-        # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
-        echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
         responses = [finished(response) for response in _responses_in(returned)]
         for response in responses:
             if response is False and effect_is_known:
@@ -172,15 +185,29 @@ class OutcomeClassifier:
                 raise ToolRefused(
                     "the undo returned False: if there was nothing to undo, return UndoResult(effective=False)"
                 )
-            if isinstance(response, UndoResult | bool | None):
-                continue
-            if self.matches_refusal(call.with_result(response)):
-                kind = ToolUnavailable if fault_in(response, call.args) else ToolRefused
-                advice = "refusals= matches that; if it is a success, let the undo return None"
-                raise kind(for_developer(f"the undo returned {as_text(response):.200}", advice))
-            if failure := failure_in(response, echoed):
-                raise ToolUnavailable(f"the undo returned {failure}")
+            if inspect.iscoroutine(response):
+                response.close()
+                raise BrokenCallback(for_developer("its undo has failed", "it returned a coroutine: await that"))
+            if not isinstance(response, UndoResult | bool | None):
+                self._check_undo_response(call, response)
         return _combined(responses)
+
+    def _check_undo_response(self, call: Call, response: object) -> None:
+        """Raise ``ToolUnavailable`` to have an undo repeated, or ``ToolRefused`` to leave it to a person."""
+        is_fault = fault_in(response, call.args)
+        if self.matches_refusal(call.with_result(response)):
+            problem, cause = f"{as_text(response):.200}", "refusals= matches that"
+            may_repeat = is_fault
+        else:
+            # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
+            echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
+            problem, cause = failure_in(response, echoed), "that looks like an error"
+            # Data may only look like an error, and a second undo by values could remove an equal effect.
+            may_repeat = is_fault or is_response(response) or self.options.get("undo_by", "values") != "values"
+        if problem:
+            kind = ToolUnavailable if may_repeat else ToolRefused
+            advice = f"{cause}; if it is a success, let the undo return None"
+            raise kind(for_developer(f"the undo returned {problem}", advice))
 
     def is_ambiguous(self, content: object) -> bool:
         """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
@@ -350,23 +377,12 @@ def _responses_in(returned: object) -> Iterator[object]:
     elif type(returned) is dict:
         fields = cast("dict[object, object]", returned)
         values = list(_responses_in([*fields.values()]))
-        responses = [value for value in values if _is_response(value)]
+        responses = [value for value in values if is_response(value)]
         yield from responses
         if not values or len(responses) < len(values):
             yield fields
     else:
         yield returned
-
-
-def _is_response(value: object) -> bool:
-    """Whether a value is the outcome of a request by its very type, and so can't be a field of a record."""
-    match value:
-        case UndoResult() | BaseException() | CompletedProcess():
-            return True
-        case object(status_code=int(), headers=object()) | object(status=int(), headers=object()):
-            return True
-        case _:
-            return inspect.iscoroutine(value)
 
 
 def _combined(responses: list[object]) -> UndoResult:

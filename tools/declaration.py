@@ -34,7 +34,6 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
     EffectKind,
-    Principal,
     ProbeAnswer,
     ProbeResult,
     StepContext,
@@ -264,8 +263,8 @@ def _with_price(tool: ToolSpec, function: Callback, classifier: OutcomeClassifie
     """Attach a user's price function. The policy needs the price before the call is a step."""
     run = classifier.callback("price", function)
 
-    async def price(args: BaseModel, principal: Principal) -> Money:
-        return Money.model_validate(await run(call_of(args, principal=principal)))
+    async def price(step: StepContext, args: BaseModel) -> Money:
+        return Money.model_validate(await run(call_of(args, principal=step.principal)))
 
     return replace(tool, price=price)
 
@@ -274,8 +273,8 @@ def _with_owns(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier
     """Attach a user's check of ownership. The policy asks it before the call is a step."""
     run = classifier.callback("owns", function)
 
-    async def owns(args: BaseModel, principal: Principal) -> bool:
+    async def owns(step: StepContext, args: BaseModel) -> bool:
         # Any other true value may be the owner's name, or the text of an error.
-        return await run(call_of(args, principal=principal)) is True
+        return await run(call_of(args, principal=step.principal)) is True
 
     return replace(tool, owns=owns)

@@ -113,7 +113,7 @@ class EffectOptions(ToolOptions, total=False):
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
         once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
-        purchase: The argument that names what is bought, so that its payment and its delivery count once.
+        purchase: The argument that names what is bought, so that a delivery with ``paid_by`` costs nothing more.
         paid_by: The tool that must first pay for the same ``purchase``.
         list_effects: Lists the tool's effects at its provider, for ``countermand saga reconcile``.
         money: What the call does with the ``Money`` in its result, for reports: ``hold``, ``capture`` or ``refund``.

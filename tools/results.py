@@ -6,6 +6,7 @@ Taking such a value for a success would commit a saga without its effect, or cou
 error. Both only guess, so a match never means that a call had no effect.
 """
 
+import inspect
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -13,6 +14,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import reduce
 from http import HTTPStatus
+from subprocess import CompletedProcess
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
@@ -22,6 +24,7 @@ from pydantic_core import to_json
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
+from countermand.saga.model.types import UndoResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, is_server_error
 from countermand.tools.call import Call
 
@@ -44,6 +47,7 @@ _ERROR_TEXT = re.compile(
         | \x1b\[[\d;]*m       # a terminal's color
     )*
     (?:error|failed|<error>)
+    (?!s?-\w)                 # unlike the name error-logs
     """,
     re.IGNORECASE | re.VERBOSE,
 )
@@ -177,6 +181,17 @@ def _error_field_in(returned: object, arguments: Mapping[str, object]) -> str | 
         if not echoes_argument:
             return f"{name}={value!r:.80}"
     return None
+
+
+def is_response(value: object) -> bool:
+    """Whether a value is the outcome of a request by its very type, and so can't be a field of a record."""
+    match value:
+        case UndoResult() | BaseException() | CompletedProcess():
+            return True
+        case object(status_code=int(), headers=object()) | object(status=int(), headers=object()):
+            return True
+        case _:
+            return inspect.iscoroutine(value)
 
 
 def is_sentence(returned: object) -> bool:

@@ -57,7 +57,6 @@ from countermand.saga.model.activity_inputs import (
     INNER_VERDICTS,
     CallFailure,
     ProbeOutput,
-    ProposedCall,
     StepInput,
     StepOutput,
     owns_name,
@@ -94,7 +93,6 @@ from countermand.saga.model.types import (
     EffectKind,
     JsonObject,
     ObjectSnapshot,
-    Principal,
     ProbeAnswer,
     ProbeResult,
     StepContext,
@@ -279,24 +277,27 @@ async def _read_after(
     request = AttemptRequest(tool, ToolOperation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
         async with run_attempt(pipeline, request):
-            read = partial(tracking.after, call, load(tool.args, args))
-            snapshot = await _with_retries(read)
+            snapshot = await _read_with_retries(tracking, call, load(tool.args, args))
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
         log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}")
         return None
 
 
-async def _with_retries(read: Callable[[], Awaitable[ObjectSnapshot | None]]) -> ObjectSnapshot | None:
+async def _read_with_retries(tracking: SnapshotReaders, call: StepContext, args: BaseModel) -> ObjectSnapshot | None:
     """Repeat a read after a transient fault. Without its value, a person may have to decide on the undo."""
-    for _ in range(PROBE_ATTEMPTS):
+
+    async def read(attempt: int) -> ObjectSnapshot | None:
+        return await tracking.after(call.model_copy(update={"attempt": attempt}), args)
+
+    for attempt in range(1, PROBE_ATTEMPTS + 1):
         try:
-            return await read()
+            return await read(attempt)
         except Exception as error:
             if not classify(error).is_transient:
                 raise
             await asyncio.sleep(FIRST_RETRY_PAUSE.total_seconds())
-    return await read()
+    return await read(PROBE_ATTEMPTS + 1)
 
 
 def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
@@ -381,26 +382,26 @@ async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPi
 
 
 def _price(
-    tool: ToolSpec, price_of: Callable[[BaseModel, Principal], Awaitable[Money]], pipeline: AttemptPipeline
+    tool: ToolSpec, price_of: Callable[[StepContext, BaseModel], Awaitable[Money]], pipeline: AttemptPipeline
 ) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
-    async def price(step: ProposedCall) -> Money:
+    async def price(step: StepInput) -> Money:
         async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
-            return await price_of(load(tool.args, step.args), step.principal)
+            return await price_of(step.call, load(tool.args, step.args))
 
     return price
 
 
 def _owns(
-    tool: ToolSpec, is_owner: Callable[[BaseModel, Principal], Awaitable[bool]], pipeline: AttemptPipeline
+    tool: ToolSpec, is_owner: Callable[[StepContext, BaseModel], Awaitable[bool]], pipeline: AttemptPipeline
 ) -> Activity:
     """The activity that says whether a call's principal owns what the call names."""
 
     @activity.defn(name=owns_name(tool))
-    async def owns(call: ProposedCall) -> bool:
+    async def owns(step: StepInput) -> bool:
         async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
-            return await is_owner(load(tool.args, call.args), call.principal)
+            return await is_owner(step.call, load(tool.args, step.args))
 
     return owns

@@ -31,7 +31,6 @@ from countermand.saga.model.activity_inputs import (
     STEP,
     InnerVerdict,
     ProbeOutput,
-    ProposedCall,
     StepInput,
     StepOutput,
     UndoInput,
@@ -57,8 +56,7 @@ from countermand.saga.model.errors import FaultKind, ToolRefused
 from countermand.saga.model.exception_formatting import NOT_AVAILABLE, as_one_line, for_developer
 from countermand.saga.model.policy import Money
 from countermand.saga.model.sizes import INLINE_BYTES
-from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JsonObject, ObjectSnapshot, Principal, ProbeAnswer, StepContext
+from countermand.saga.model.types import ObjectSnapshot, ProbeAnswer, StepContext
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, missed_heartbeat
 
 T = TypeVar("T")
@@ -246,27 +244,35 @@ async def look_up(step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering:
     return await _preferring_caller(step, probe)
 
 
+async def ask_before_call(
+    step: SagaStep, name: str, result_type: type[T], recovery_timeout: timedelta, *, summary: str
+) -> T:
+    """Run one of a tool's functions that only read, preferably in the process of its call. Raises ``ActivityError``."""
+    ask: Callable[..., Awaitable[T]] = partial(
+        workflow.execute_activity,
+        name,
+        StepInput(call=step.call, args=step.args),
+        result_type=result_type,
+        summary=summary,
+        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
+        retry_policy=_retries(PROBE_ATTEMPTS),
+    )
+
+    async def execute(**queue_options: object) -> T:
+        return await despite_late_heartbeats(partial(ask, **queue_options))
+
+    return await despite_outage(partial(_preferring_caller, step, execute), recovery_timeout)
+
+
 async def call_read(step: SagaStep, recovery_timeout: timedelta) -> ObjectSnapshot:
     """Read the object that a call is about to update.
 
     Raises:
         ToolRefused: The object can't be read, or no undo could restore it.
     """
-    read: Callable[..., Awaitable[ObjectSnapshot]] = partial(
-        workflow.execute_activity,
-        read_name(step.tool),
-        StepInput(call=step.call, args=step.args),
-        result_type=ObjectSnapshot,
-        summary=f"the value before step {step.no}",
-        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
-        retry_policy=_retries(PROBE_ATTEMPTS),
-    )
-
-    async def execute(**queue_options: object) -> ObjectSnapshot:
-        return await despite_late_heartbeats(partial(read, **queue_options))
-
+    summary = f"the value before step {step.no}"
     try:
-        return await despite_outage(partial(_preferring_caller, step, execute), recovery_timeout)
+        return await ask_before_call(step, read_name(step.tool), ObjectSnapshot, recovery_timeout, summary=summary)
     except ActivityError as error:
         failure = error.cause
         if isinstance(failure, ApplicationError) and failure.type == REFUSED:
@@ -274,27 +280,18 @@ async def call_read(step: SagaStep, recovery_timeout: timedelta) -> ObjectSnapsh
         raise ToolRefused(for_developer("not run: its object can't be read", as_one_line(str(failure)))) from error
 
 
-async def call_price(
-    tool: ToolSpec, args: JsonObject, principal: Principal, recovery_timeout: timedelta
-) -> Money | None:
+async def call_price(step: SagaStep, recovery_timeout: timedelta) -> Money | None:
     """What a call would cost; None if the tool has no price.
 
     Raises:
         ToolRefused: The price could not be read.
     """
+    tool = step.tool
     if tool.price is None:
         return None
-    price = partial(
-        workflow.execute_activity,
-        price_name(tool),
-        ProposedCall(args=args, principal=principal),
-        result_type=Money,
-        summary=f"what does {tool.name} cost?",
-        start_to_close_timeout=CALL_TIMEOUT + tool.rate_wait,
-        retry_policy=_retries(PROBE_ATTEMPTS),
-    )
+    summary = f"what does {tool.name} cost?"
     try:
-        return await despite_outage(partial(despite_late_heartbeats, price), recovery_timeout)
+        return await ask_before_call(step, price_name(tool), Money, recovery_timeout, summary=summary)
     except ActivityError as error:
         failure = error.cause
         reason = NOT_AVAILABLE

@@ -268,6 +268,9 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 return await tool.preview(call, args)
 
             is_found = await finds_effect(tool, call, args)
+            if not is_found and tool.probes_by_values and tool.undo_names_effect:
+                # Say a booking was moved to another day. Its probe misses it now, and its undo still finds it.
+                is_found = None
             return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
 
     return preview

@@ -17,11 +17,9 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
-    ANONYMOUS,
     CallOutcome,
     FrozenModel,
     JsonObject,
-    OnBehalfOf,
     OptionalPayloadRef,
     OptionalSnapshot,
     ProbeAnswer,
@@ -221,13 +219,6 @@ class ProbeOutput(FrozenModel):
     duplicates: tuple[JsonObject, ...] = Field(default=(), exclude_if=not_)
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
-
-
-class ProposedCall(FrozenModel):
-    """The arguments of a call that has not been made yet, and its principal."""
-
-    args: JsonObject
-    principal: OnBehalfOf = ANONYMOUS
 
 
 def owns_name(tool: ToolSpec) -> str:

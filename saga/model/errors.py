@@ -216,7 +216,7 @@ class ToolDeclarationError(CountermandError):
 
 
 class NoTransaction(CountermandError):
-    """A tool with an effect was called outside a wrapped graph or a transaction. It did not run."""
+    """A tool with an effect, ``owns``, ``ids`` or an approval was called outside a saga. It did not run."""
 
     def __init__(self, tool: str) -> None:
         super().__init__(

@@ -29,7 +29,6 @@ from countermand.saga.model.tool_options import (
 from countermand.saga.model.types import (
     EffectKind,
     ObjectSnapshot,
-    Principal,
     ProbeResult,
     StepContext,
     UndoResult,
@@ -135,11 +134,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
     money: MoneyMove | None = None
     summary: str = ""
-    price: Callable[[ArgsT, Principal], Awaitable[Money]] | None = field(default=None, repr=False)
+    price: Callable[[StepContext, ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
     free: bool = True
     purchase: str | None = None
     paid_by: str | None = None
-    owns: Callable[[ArgsT, Principal], Awaitable[bool]] | None = field(default=None, repr=False)
+    owns: Callable[[StepContext, ArgsT], Awaitable[bool]] | None = field(default=None, repr=False)
     needs_worker: bool = field(default=True, repr=False)
     dynamic: bool = False
     site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
@@ -172,6 +171,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def probes_by_values(self) -> bool:
         """Whether the probe would also find the effect of another call."""
         return self.probe_by in {"values", "locks", "quantity"}
+
+    @property
+    def needs_guard(self) -> bool:
+        """Whether the declaration has a rule that only a saga can apply, even to a read."""
+        return self.approval == "always" or bool(self.argument_ids or self.owns)
 
     @property
     def first_name(self) -> str:

@@ -14,16 +14,19 @@ from countermand.saga.model.ids import find_idempotency_key
 from countermand.saga.model.policy import Money
 from countermand.saga.model.serialization import dump_args, load
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject, RecordedContext
 
 _MAX_PROBLEMS_SHOWN = 8
 
 
 @dataclass(frozen=True)
 class CallOrigin:
-    """Who chose a call: an agent, or None for trusted code."""
+    """Who chose a call: an agent, or None for trusted code. A client's call has the rest, as in ``StepContext``."""
 
     agent: str | None = None
+    request: str | None = field(default=None, compare=False)
+    context: RecordedContext = field(default=(), compare=False)
+    queue: str | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

@@ -139,7 +139,7 @@ class PolicyGuard:
 
             if self.policy.check_ownership:
                 self._check_ids_were_returned(call)
-                await check_owner(call, self.saga)
+                await check_owner(self._provisional_step(call), self.saga)
 
             call = await self._with_action(call)
             # A repeated call costs nothing and needs no approval, so it needs no price either.
@@ -450,7 +450,7 @@ class PolicyGuard:
         if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
         try:
-            price = await call_price(call.tool, call.args, self.saga.principal, self.saga.options.recovery_time)
+            price = await call_price(self._provisional_step(call), self.saga.options.recovery_time)
             return replace(call, price=price)
         except ToolRefused as error:
             self.saga.check_open()
@@ -458,7 +458,15 @@ class PolicyGuard:
 
     async def _with_current_values(self, call: ValidatedCall) -> ValidatedCall:
         """Add the values that a call would replace, for its approver. If the read fails, the step says so later."""
-        # The call is not a step yet, so the read gets a provisional step, with a key that no call has.
+        try:
+            snapshot = await call_read(self._provisional_step(call), self.saga.options.recovery_time)
+        except ToolRefused:
+            self.saga.check_open()
+            return call
+        return replace(call, current=shown_fields(snapshot.before or {}))
+
+    def _provisional_step(self, call: ValidatedCall) -> SagaStep:
+        """Stand in for a call that is not a step yet, so that its tool can be asked about it. No call has this key."""
         step = StepId(self.saga.id, execution="", step_no=len(self.saga.steps) + 1)
         context = StepContext(
             saga_id=self.saga.id,
@@ -466,13 +474,11 @@ class PolicyGuard:
             key=call_key_of(step),
             principal=self.saga.principal,
             locks=lock_names(call.tool.locks, call.args, self.saga.principal),
+            request=call.caller.request,
+            context=call.caller.context,
+            queue=call.caller.queue,
         )
-        try:
-            snapshot = await call_read(SagaStep(call.tool, context, call.args), self.saga.options.recovery_time)
-        except ToolRefused:
-            self.saga.check_open()
-            return call
-        return replace(call, current=shown_fields(snapshot.before or {}))
+        return SagaStep(call.tool, context, call.args)
 
     def _payments(self, call: ValidatedCall) -> list[SagaStep]:
         """The steps that pay for a call, or may still do so."""
@@ -498,7 +504,9 @@ class PolicyGuard:
         if must_be_done:
             payments = [step for step in payments if step.forward.outcome is CallOutcome.DONE]
         if not payments:
-            raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
+            # The saga does not know the payments of earlier messages, and a model would simply pay again.
+            reason = f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first, in the same request"
+            raise PolicyRefused("unpaid", f"{reason}: if an earlier request has paid, don't pay again")
 
     async def _ask(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> ApprovalOutcome:
         """Request a person's approval of a step, and wait until the request is closed."""

@@ -2,8 +2,8 @@
 
 Say ``charge`` takes 80 EUR for the quote q1, and ``provision`` then delivers q1. Both calls have the price of 80 EUR,
 so that an order which is too expensive to pay for is not delivered either. But the saga has spent 80 EUR, not 160. So
-limits count purchases: of the tools that serve q1, only the tool that spent most counts. A second ``charge`` for q1
-would take more money, so it does count.
+a call whose tool declares ``paid_by`` does not add to its payment. A second ``charge`` for q1 would take more money, so
+it does count, as would a payment by another tool.
 
 The module also has the rule ``incomplete``, and the state that a session passes from one saga to the next.
 
@@ -28,11 +28,15 @@ MAX_OWNED = 1_000
 
 
 class StepExpense(Money):
-    """The price of the step with this ``key``. ``purchase`` is what it pays for, if its tool declares that."""
+    """The price of the step with this ``key``.
+
+    ``purchase`` is what it pays for, if its tool declares that. A tool with ``paid_by`` makes a delivery.
+    """
 
     tool: str
     purchase: str
     key: str = ""
+    is_delivery: bool = False
 
     def renamed(self, new_names: Mapping[str, str]) -> "StepExpense":
         """Return the expense with its tool's current name."""
@@ -47,8 +51,8 @@ def purchase_of(tool: ToolSpec, args: JsonObject) -> str:
 def purchases_in(expenses: Iterable[StepExpense]) -> list[StepExpense]:
     """Return the expenses that count against limits.
 
-    A purchase is paid for once, although both its payment and its delivery have its price. So of the tools that serve
-    a purchase, only the tool that spent most counts, with all its calls.
+    The payments for a purchase add up, by whichever tools. Its delivery has its price too, and so counts only if it
+    costs more than they do, in their place.
     """
     by_purchase: dict[tuple[str, str], list[StepExpense]] = {}
     for number, expense in enumerate(expenses):
@@ -58,16 +62,16 @@ def purchases_in(expenses: Iterable[StepExpense]) -> list[StepExpense]:
 
     counted: list[StepExpense] = []
     for of_purchase in by_purchase.values():
-        counted += _of_tool_that_spent_most(of_purchase)
+        counted += _most_expensive_side(of_purchase)
     return counted
 
 
-def _of_tool_that_spent_most(expenses: list[StepExpense]) -> list[StepExpense]:
-    """Return the expenses of the tool with the highest total. In a tie, the tool with more calls counts."""
-    by_tool: dict[str, list[StepExpense]] = {}
+def _most_expensive_side(expenses: list[StepExpense]) -> list[StepExpense]:
+    """Return a purchase's payments, or the deliveries of one tool, whichever cost most. In a tie, more calls count."""
+    sides: dict[str, list[StepExpense]] = {}
     for expense in expenses:
-        by_tool.setdefault(expense.tool, []).append(expense)
-    return max(by_tool.values(), key=lambda of_tool: (sum(expense.amount for expense in of_tool), len(of_tool)))
+        sides.setdefault(expense.tool if expense.is_delivery else "", []).append(expense)
+    return max(sides.values(), key=lambda side: (sum(expense.amount for expense in side), len(side)))
 
 
 class InheritedSpending(FrozenModel):
@@ -262,8 +266,14 @@ def _amount_in(currency: str, expenses: list[StepExpense]) -> int:
 
 
 def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
-    purchase = purchase_of(call.tool, call.args)
-    return StepExpense(amount=price.amount, currency=price.currency, tool=call.tool.name, purchase=purchase, key=key)
+    return StepExpense(
+        amount=price.amount,
+        currency=price.currency,
+        tool=call.tool.name,
+        purchase=purchase_of(call.tool, call.args),
+        key=key,
+        is_delivery=call.tool.paid_by is not None,
+    )
 
 
 def _counts(step: SagaStep) -> bool:

@@ -8,31 +8,25 @@ Here ``payment`` is the id's kind. The policy takes no field for an id because o
 """
 
 from collections.abc import Callable, Collection, Iterator
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import NamedTuple, cast
 
 from pydantic import BaseModel, JsonValue
-from temporalio import workflow
-from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
-from countermand.saga.execution.activity_scheduling import despite_outage
+from countermand.saga.execution.activity_scheduling import ask_before_call
 from countermand.saga.execution.executor import SagaExecutor
-from countermand.saga.model.activity_inputs import ProposedCall, owns_name
-from countermand.saga.model.default_timeouts import CALL_TIMEOUT
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.model.activity_inputs import owns_name
 from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import values_at
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.workflow_helpers import despite_late_heartbeats
-from countermand.saga.policy.calls import ValidatedCall
 
 MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
-
-_ATTEMPTS = 3
 
 _KindOfField = Callable[[str], str | None]
 
@@ -92,9 +86,10 @@ def _id_values(value: JsonValue) -> Iterator[str]:
         for item in value:
             yield from _id_values(item)
     elif isinstance(value, dict):
-        # The caller has chosen a mapping's keys and values, so all are checked.
-        yield from _id_values([*value, *value.values()])
-    elif value is not None:
+        # The caller has chosen a mapping's keys and values, so all are checked but the quantities in {"lamp": 2}.
+        yield from _id_values([*value, *(each for each in value.values() if not isinstance(each, int | float))])
+    # Models often pass an empty text for a value that they don't have.
+    elif value not in {None, ""}:
         yield str(value)
 
 
@@ -119,22 +114,15 @@ def field_names(schema: JsonValue) -> Iterator[str]:
             yield from field_names(part)
 
 
-async def check_owner(call: ValidatedCall, saga: SagaExecutor) -> None:
+async def check_owner(step: SagaStep, saga: SagaExecutor) -> None:
     """Raise ``PolicyRefused`` if a call's tool declares ``owns``, and that does not confirm the call."""
-    if call.tool.owns is None:
+    tool = step.tool
+    if tool.owns is None:
         return
 
-    ask = partial(
-        workflow.execute_activity,
-        owns_name(call.tool),
-        ProposedCall(args=call.args, principal=saga.principal),
-        result_type=bool,
-        summary=f"may this user call {call.tool.name}?",
-        start_to_close_timeout=CALL_TIMEOUT + call.tool.rate_wait,
-        retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
-    )
+    summary = f"may this user call {tool.name}?"
     try:
-        is_owner: bool = await despite_outage(partial(despite_late_heartbeats, ask), saga.options.recovery_time)
+        is_owner = await ask_before_call(step, owns_name(tool), bool, saga.options.recovery_time, summary=summary)
     except ActivityError as error:
         # If the activity has failed because the saga is stopping, that is the error to raise.
         saga.check_open()

@@ -562,7 +562,8 @@ class ApplicationSaga:
         """Turn a request into a call that the guard has checked and priced."""
         details = request.details
         tool = details.tool.as_tool()
-        return await self._guard.prepare(tool, AnyObject(request.args), CallOrigin(details.agent or self._start.agent))
+        origin = CallOrigin(details.agent or self._start.agent, request.id, details.context, details.queue)
+        return await self._guard.prepare(tool, AnyObject(request.args), origin)
 
     def _register(self, request: CallRequest, call: ValidatedCall) -> AdmittedCall:
         """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""

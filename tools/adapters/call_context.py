@@ -160,7 +160,7 @@ captured_contexts: ContextVar[CapturedContexts] = ContextVar("captured_contexts"
 
 
 def with_call_context(tool: ToolSpec) -> ToolSpec:
-    """Return a copy of a tool whose forward call, undo, probe and reads run in the context of the original call."""
+    """Return a copy of a tool whose functions all run in the context of the original call."""
     tracking = tool.tracking
     if tracking is not None:
         tracking = SnapshotReaders(
@@ -175,6 +175,8 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
         undoable=_in_call_context(tool.undoable) if tool.undoable else None,
         probe=_in_call_context(tool.probe) if tool.probe else None,
         preview=_in_call_context(tool.preview) if tool.preview else None,
+        price=_in_call_context(tool.price) if tool.price else None,
+        owns=_in_call_context(tool.owns) if tool.owns else None,
         tracking=tracking,
     )
 

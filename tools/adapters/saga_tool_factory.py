@@ -157,7 +157,8 @@ def _with_keys(declared: ToolDeclaration, tool: BaseTool, parameters: InjectedSt
 
 def _check_needs_no_graph(tool: BaseTool) -> None:
     """Reject a tool with ``outbox=True`` that takes the graph's state or config: its call runs after the graph."""
-    if from_graph := _filled_by_graph(tool):
+    # Unlike a workflow, its caller can pass an injected argument, which a default must not silently replace.
+    if from_graph := _filled_by_graph(tool, with_defaults=True):
         raise ToolDeclarationError(
             f"tool {tool.name!r} runs at the commit (outbox=True), when no graph can fill {from_graph[0]!r}: "
             "replace that parameter with a StepContext"
@@ -243,7 +244,7 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     return args_model(JSON_OBJECT.validate_python(json_schema), f"tool {tool.name!r}, arguments")
 
 
-def _filled_by_graph(tool: BaseTool) -> list[str]:
+def _filled_by_graph(tool: BaseTool, *, with_defaults: bool = False) -> list[str]:
     """The parameters of a tool's code that only a running graph can fill, such as its state or its config."""
     code = code_of(tool)
     hints = hints_of(code)
@@ -252,9 +253,9 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
     names: list[str] = []
     for name, parameter in inspect.signature(code).parameters.items():
         is_config = hints.get(name) is RunnableConfig
-        is_required = parameter.default is parameter.empty
+        counts = with_defaults or parameter.default is parameter.empty
         # An injected idempotency key is filled by the step.
-        if is_config or (name in injected and is_required and not is_key(name)):
+        if is_config or (name in injected and counts and not is_key(name)):
             names.append(name)
     return names
 

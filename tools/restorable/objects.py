@@ -27,7 +27,7 @@ from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.call import Call
 from countermand.tools.classifier import AsyncCallback
-from countermand.tools.results import failure_in, has_fields_as_dict
+from countermand.tools.results import failure_in, has_fields_as_dict, is_response
 
 WHOLE = ""
 """The name of the only field of a value that is not an object, such as a text."""
@@ -198,9 +198,7 @@ def value_digests(fields: JsonObject | None) -> tuple[str, ...]:
 def check_returned(role: str, returned: object) -> None:
     """Raise ``ToolUnavailable`` if the user's function has returned a client's response with an error status.
 
-    A dict, a text or a model is not examined. It is the object's own data, which may well have a field "error".
+    Any other value is not examined. It is the object's own data, which may well have a field "error".
     """
-    if isinstance(returned, Mapping | str | BaseModel):
-        return
-    if failure := failure_in(returned, {}):
+    if is_response(returned) and (failure := failure_in(returned, {})):
         raise ToolUnavailable(f"{role} returned {failure}")

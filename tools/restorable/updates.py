@@ -128,6 +128,9 @@ class _UpdateRestorer:
             return ObjectSnapshot(before=before, after=after, has_after=True)
 
         intended = await self._intended(step, args)
+        if step.attempt > 1 and differing_fields(pick(after, intended), intended):
+            # This read is late, so the value may be a person's. The undo then compares the object with ``sets``.
+            return None
         changed = differing_fields(before, after)
         # If ``sets`` names a field that ``read`` does not show, the call may have changed it under another name.
         unseen = _unseen_fields(intended, after)

@@ -352,7 +352,6 @@ class CallScope:
 
         policy = self.transaction.options.policy
         has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
-        needs_guard = declared.approval == "always" or bool(declared.argument_ids or declared.owns)
         # Only a step has an idempotency key or a ``StepContext`` to pass to the tool's function.
         parameters = tool.definition.parameters
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
@@ -360,9 +359,8 @@ class CallScope:
         is_ordered = bool(declared.after)
         # Only a step can fail its saga, and is polled while it is pending.
         needs_executor = declared.fails_saga or tool.definition.may_be_pending
-        return (
-            has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
-        )
+        needs_step = declared.needs_guard or takes_key_or_context or is_ordered or needs_executor
+        return has_rule or needs_step or runs_on_worker(declared)
 
     def _may_be_tainted(self, tool: ToolSpec, args: JsonObject) -> bool:
         """Whether the saga has to judge a read, because untrusted text may have chosen its sensitive arguments.

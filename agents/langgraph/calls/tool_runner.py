@@ -9,7 +9,8 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from opentelemetry.trace import get_current_span
@@ -90,6 +91,7 @@ class ToolRunner:
         self._scope = current_scope(invocation.config)
         self._tool = invocation.tool.declaration
         self._definition = invocation.tool.definition
+        self._first_arguments: dict[str, object] | None = None
 
     def job(self, invocation: ToolInvocation, step: StepContext) -> CallerJob[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
@@ -97,6 +99,7 @@ class ToolRunner:
         span = get_current_span()
         if outer := outer_attempt.get():
             outer.run_in(self._scope)
+        invocation = self._with_first_arguments(invocation)
         call = invocation.as_call(step)
 
         def run() -> BaseModel:
@@ -111,6 +114,16 @@ class ToolRunner:
         may_outlive_timeout = self._tool.declared_timeout is not None or step.attempt > 1
         is_concurrent = self._tool.effect is EffectKind.READ and may_outlive_timeout
         return CallerJob(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
+
+    def _with_first_arguments(self, invocation: ToolInvocation) -> ToolInvocation:
+        """Give the first attempt the caller's own objects, and each later one a copy of them as they were then.
+
+        Otherwise a tool that runs ``order.total += shipping`` would charge more with each resend.
+        """
+        if self._first_arguments is None:
+            self._first_arguments = deepcopy(invocation.chosen)
+            return invocation
+        return replace(invocation, arguments={**invocation.arguments, **deepcopy(self._first_arguments)})
 
     @contextmanager
     def _attempting(self, call: Call) -> Generator[ToolAttemptResult]:

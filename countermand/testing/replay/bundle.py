@@ -14,7 +14,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     for_recording,
 )
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import ProposedCall, StepInput, UndoInput
+from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked, without_keys
@@ -108,7 +108,7 @@ class BundledStep(FrozenModel):
         )
 
 
-LOOKUP_INPUTS = {"price": ProposedCall, "owns": ProposedCall, "read": StepInput, "undoable": UndoInput}
+LOOKUP_INPUTS = {"price": StepInput, "owns": StepInput, "read": StepInput, "undoable": UndoInput}
 """The input of each kind of lookup. The type of a lookup's activity is ``<tool>.<kind>``."""
 
 
@@ -134,7 +134,7 @@ class BundledLookup(FrozenModel):
     is_refusal: bool = False
 
     @classmethod
-    def of(cls, tool: str, kind: str, given: ProposedCall | StepInput | UndoInput) -> Self:
+    def of(cls, tool: str, kind: str, given: StepInput | UndoInput) -> Self:
         """Describe a lookup by its activity's input, without an answer."""
         return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(given.args)})
 

@@ -22,10 +22,12 @@ from pydantic import BaseModel, create_model
 from countermand import (
     Call,
     Countermand,
+    Matches,
     Pending,
     Principal,
     SagaReport,
     SagaRolledBack,
+    Selection,
     StepContext,
     UndoResult,
     compensable,
@@ -33,6 +35,7 @@ from countermand import (
     read_only,
     restorable,
 )
+from countermand.tools import ToolDeclarationError
 
 SOON = timedelta(milliseconds=50)
 
@@ -187,7 +190,7 @@ def test_an_undo_that_returns_an_error_in_any_container_is_retried(sagas: Counte
     failures = [failure]
     seats: set[str] = set()
 
-    @compensable(undo=lambda _: failures.pop() if failures else seats.clear())
+    @compensable(undo=lambda _: failures.pop() if failures else seats.clear(), undo_by="id")
     def book() -> None:
         seats.add("1A")
 
@@ -419,3 +422,126 @@ def test_a_refusal_that_a_probe_finds_ends_a_pending_call(sagas: Countermand) ->
     report = rolled_back_after(sagas, transfer)
 
     assert (report.steps[0].outcome, report.state) == ("refused", "compensated")
+
+
+class Order(BaseModel):
+    total: int
+
+
+def test_a_resend_gets_the_arguments_as_they_were_passed(sagas: Countermand) -> None:
+    charges: dict[str, int] = {}
+    outages = [ConnectionRefusedError(), ConnectionRefusedError()]
+
+    @compensable(undo=lambda _: charges.clear(), undo_by="key")
+    def charge(order: Order, idempotency_key: str) -> int:
+        order.total += 10
+        if outages:
+            raise outages.pop()
+        return charges.setdefault(idempotency_key, order.total)
+
+    order = Order(total=100)
+    with sagas.transaction():
+        charge(order)
+
+    assert ([*charges.values()], order.total) == ([110], 110)
+
+
+def test_a_probe_that_returns_zero_causes_no_second_effect(sagas: Countermand) -> None:
+    balances: list[int] = []
+
+    @compensable(
+        undo=lambda _: balances.clear(),
+        probe=lambda _: balances[0] if balances else None,
+        lands_within=SOON,
+        visible_within=SOON,
+    )
+    def withdraw(amount: int) -> int:
+        balances.append(100 - amount)
+        raise TimeoutError
+
+    report = rolled_back_after(sagas, lambda: withdraw(100))
+
+    assert (report.state, balances) == ("needs_attention", [0])
+
+
+def test_an_order_whose_status_has_moved_on_is_not_placed_again(sagas: Countermand) -> None:
+    orders: list[dict[str, str]] = []
+
+    @compensable(
+        undo=lambda _: orders.clear(),
+        refusals=[lambda call: call.result["status"] != "confirmed"],
+        probe=lambda _: Matches(dict(enumerate(orders))),
+        lands_within=SOON,
+        visible_within=SOON,
+    )
+    def check_out() -> dict[str, str]:
+        orders.append({"status": "packing"})
+        raise TimeoutError
+
+    report = rolled_back_after(sagas, check_out)
+
+    assert (report.state, len(orders)) == ("needs_attention", 1)
+
+
+@pytest.mark.parametrize(
+    ("other", "state"), [("Errors of Youth", "needs_attention"), ("Error-Correcting", "compensated")]
+)
+def test_an_undo_by_values_is_not_repeated_for_what_its_data_looks_like(
+    sagas: Countermand, other: str, state: str
+) -> None:
+    cart = [other, "Dune"]
+
+    def remove(call: Call) -> list[str]:
+        cart.remove(call.args["title"])
+        return cart
+
+    @compensable(undo=remove)
+    def add(title: str) -> None:
+        cart.append(title)
+
+    assert (rolled_back_after(sagas, lambda: add("Dune")).state, cart) == (state, [other, "Dune"])
+
+
+def test_an_undo_that_returns_coroutines_in_a_dict_has_not_succeeded(sagas: Countermand) -> None:
+    booked: set[str] = set()
+
+    async def cancel(flight: str) -> None:
+        booked.discard(flight)
+
+    @compensable(undo=lambda call: {call.result: cancel(call.result)})
+    def book(flight: str) -> str:
+        booked.add(flight)
+        return flight
+
+    assert (rolled_back_after(sagas, lambda: book("out")).state, booked) == ("needs_attention", {"out"})
+
+
+def test_a_lock_names_a_field_of_a_model() -> None:
+    def pay(orders: list[Order], by_item: dict[str, Order]) -> int:
+        return len(orders) + len(by_item)
+
+    irreversible(locks=["total:{args.orders.total}", "item:{args.by_item}"])(pay)
+    with pytest.raises(ToolDeclarationError, match="has fields: name one"):
+        irreversible(locks="order:{args.orders}")(pay)
+
+
+def test_a_revocation_undoes_by_id_what_a_probe_by_values_misses(sagas: Countermand) -> None:
+    events: dict[str, str] = {}
+
+    def find(call: Call) -> Matches:
+        return Matches({event: event for event, day in events.items() if day == call.args["day"]})
+
+    @compensable(undo=lambda call: events.pop(call.result, None), undo_by="id", probe=find, visible_within=SOON)
+    def schedule(day: str) -> str:
+        events["party"] = day
+        return "party"
+
+    with Countermand(schedule, settings=sagas.settings, name=uuid.uuid4().hex) as calendar:
+        with calendar.transaction() as saga:
+            schedule("Monday")
+        events["party"] = "Tuesday"
+
+        preview = calendar.preview_revoke(Selection(id=saga.id), by="ada")
+        calendar.confirm_revoke(preview.id, by="ada", reason="a mistake")
+
+    assert events == {}

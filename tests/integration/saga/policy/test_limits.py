@@ -214,7 +214,10 @@ async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: DemoEnv,
     result = await (await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, BYE))).result()
 
     assert [one.reason for one in result.verdicts if one.verdict == "refused"] == [
-        "not run: provision_cluster needs authorize_payment for the same quote_id first"
+        (
+            "not run: provision_cluster needs authorize_payment for the same quote_id first, in the same request: "
+            "if an earlier request has paid, don't pay again"
+        )
     ]
     assert await active_kinds(saga_env) == ["cluster", "payment"]
 
@@ -243,14 +246,15 @@ async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: DemoEnv,
     assert (await turn.result()).saga.state is SagaState.COMMITTED
 
 
-def test_tools_of_one_purchase_count_once_and_repeated_calls_of_a_tool_count_each() -> None:
-    pay, deliver, other = (
-        StepExpense(amount=5, currency="usd", tool=tool, purchase=purchase)
-        for tool, purchase in (("pay", "q1"), ("deliver", "q1"), ("deliver", "q2"))
+def test_the_payments_of_a_purchase_add_up_and_its_delivery_does_not() -> None:
+    pay, wallet, deliver, other = (
+        StepExpense(amount=5, currency="usd", tool=tool, purchase=purchase, is_delivery=tool == "deliver")
+        for tool, purchase in (("pay", "q1"), ("wallet", "q1"), ("deliver", "q1"), ("deliver", "q2"))
     )
     euros = pay.model_copy(update={"currency": "eur"})
 
     assert purchases_in([pay, deliver]) == [pay]
+    assert purchases_in([pay, wallet, deliver]) == [pay, wallet]
     assert purchases_in([pay, deliver, deliver]) == [deliver, deliver]
     assert purchases_in([pay, deliver, other, euros]) == [pay, other, euros]
 

@@ -1,16 +1,18 @@
 """Taint by value, and ownership by the application, in a user's graph."""
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, interrupt
 
-from countermand import Call, Countermand, Principal, read_only
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from countermand import Call, Countermand, NoTransaction, Principal, compensable, read_only
+from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 
 @read_only(trusted_output=False, sensitive=("what",))
@@ -134,3 +136,57 @@ def test_a_resumed_run_traces_links_without_the_message_of_its_read(sagas: Count
 
     assert "(taint)" in _question(graph.invoke(Command(resume="yes"), THREAD))
     assert fetched == []
+
+
+def test_a_thread_outside_the_saga_does_not_skip_owns(sagas: Countermand) -> None:
+    shown: list[str] = []
+
+    @read_only(owns=lambda call: call.args["what"] == call.principal.user)
+    def show_order(what: str) -> None:
+        shown.append(what)
+
+    def look_up(_state: object) -> None:
+        show_order("ada")
+        with ThreadPoolExecutor() as pool:
+            pool.submit(show_order, "grace").result()
+
+    with pytest.raises(NoTransaction):
+        sagas.wrap(chain(look_up), principal=Principal(user="ada")).invoke(GO)
+
+    assert shown == ["ada"]
+
+
+def test_a_probe_may_call_a_read_that_declares_owns(sagas: Countermand) -> None:
+    orders: set[str] = set()
+
+    @read_only(owns=lambda _: True)
+    def find_order(what: str) -> str | None:
+        return what if what in orders else None
+
+    @compensable(undo=lambda call: orders.discard(call.result), probe=lambda call: find_order(call.args["what"]))
+    def order(what: str) -> str:
+        orders.add(what)
+        raise TimeoutError
+
+    with sagas.transaction():
+        order("lamp")
+
+    assert orders == {"lamp"}
+
+
+@pytest.mark.parametrize(("item", "ordered"), [("lamp", [{"lamp": 2}]), ("desk", [])])
+def test_an_empty_text_and_a_quantity_are_no_ids(sagas: Countermand, item: str, ordered: list[object]) -> None:
+    orders: list[object] = []
+
+    @read_only(ids={"result.id": "sku"})
+    def search() -> dict[str, str]:
+        return {"id": "lamp"}
+
+    @compensable(undo=lambda _: orders.clear(), ids={"quantities": "sku", "gift": "sku"})
+    def order(quantities: dict[str, int], gift: str = "") -> None:
+        orders.append(gift or quantities)
+
+    model = says(asks("search"), asks("order", quantities={item: 2}), "Done.")
+    sagas.wrap(create_agent(model, [search, order])).invoke(GO)
+
+    assert orders == ordered

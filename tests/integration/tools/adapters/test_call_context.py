@@ -15,6 +15,10 @@ from langchain_core.tools import InjectedToolArg, tool
 from countermand import (
     Call,
     Countermand,
+    Limit,
+    Limits,
+    Money,
+    Policy,
     Principal,
     SagaRolledBack,
     SagaState,
@@ -177,3 +181,28 @@ def test_an_undo_that_would_run_on_its_defaults_is_rejected(undo: Any) -> None:
 
     with pytest.raises(ToolDeclarationError, match="the one parameter 'call'"):
         compensable(undo=undo)(seat)
+
+
+def test_owns_and_price_see_the_context_of_their_call(sagas: Countermand) -> None:
+    prices = {"public": 5, "acme": 900}
+    desk = Desk(
+        owns=lambda call: (TENANT.get(), call.args["what"]) in {("public", "1A"), ("acme", "2B")},
+        price=lambda _: Money(amount=prices[TENANT.get()], currency="usd"),
+        alternatives=[],
+    )
+    policy = Policy(limits=Limits(saga=Limit(money=Money(amount=100, currency="usd"))))
+
+    with bound(TENANT, "acme"):
+        sagas.wrap(desk.agent("book:1A", "book:2B"), rollback="on_error", policy=policy).invoke(GO)
+    assert desk.made == []
+
+    sagas.wrap(desk.agent("book:1A"), policy=policy).invoke(GO)
+    assert desk.booked == ["1A"]
+
+
+def test_a_queued_call_may_not_lose_an_injected_argument_to_its_default() -> None:
+    def send(to: str, account: Annotated[str, InjectedToolArg] = "company") -> str:
+        return f"{account} to {to}"
+
+    with pytest.raises(ToolDeclarationError, match="no graph can fill 'account'"):
+        irreversible(outbox=True)(send)

@@ -277,7 +277,7 @@ async def test_an_undo_that_answers_with_an_error_is_repeated(sagas: Countermand
         return answer
 
     loaded = await load_tools(server)
-    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args))
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), undo_by="id")
 
     report = await roll_back(sagas, declare(loaded["reserve"]), {"item": "lamp"})
 

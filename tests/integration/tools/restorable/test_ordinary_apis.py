@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -20,6 +21,7 @@ from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.testing import CheckFailed, InjectedFault, check
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.integration.tools.restorable.test_restorable import conflicts, rolled_back
+from tests.support.own_graphs import GO, Desk
 from tests.support.tracker import PROMPT
 
 Fields = dict[str, Any]
@@ -228,3 +230,57 @@ def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Counterman
     assert residual.conflict is not None
     assert [(each.ours, each.current) for each in residual.conflict.differences] == [("<not known>", "OURS")]
     assert ("sets=" in residual.message) == (sets is None)
+
+
+@pytest.mark.parametrize(("meanwhile", "title"), [({}, "first"), ({"title": "theirs"}, "theirs")])
+def test_a_late_read_does_not_take_a_persons_edit_for_the_calls(
+    sagas: Countermand, meanwhile: Fields, title: str
+) -> None:
+    stored = {"title": "first"}
+    outages: list[Exception] = []
+
+    def read(_call: Call) -> Fields:
+        if outages:
+            stored.update(meanwhile)
+            raise outages.pop()
+        return dict(stored)
+
+    def rename(title: str) -> None:
+        stored["title"] = title
+        outages.append(ConnectionError())
+
+    rolled_back(sagas, lambda: updating(stored, rename, read=read, sets=its_arguments)("ours"))
+
+    assert stored["title"] == title
+
+
+def test_a_failed_job_is_data_and_no_failed_read(sagas: Countermand) -> None:
+    @dataclass
+    class Job:
+        status: str
+
+    stored = {"status": "failed"}
+
+    def requeue() -> None:
+        stored["status"] = "queued"
+
+    with sagas.transaction():
+        updating(stored, requeue, read=lambda _: Job(**stored))()
+
+    assert stored == {"status": "queued"}
+
+
+def test_a_customer_is_not_told_that_a_changed_value_is_still_in_effect(sagas: Countermand) -> None:
+    stored = {"state": "draft"}
+
+    def confirm() -> None:
+        stored["state"] = "confirmed"
+
+    def cancelled_by_staff(_state: object, _report: object) -> bool:
+        stored["state"] = "cancelled"
+        return False
+
+    agent = Desk().agent("confirm:", tools=[updating(stored, confirm)])
+    notice = sagas.wrap(agent, check=cancelled_by_staff, on_rollback="return").invoke(GO)["messages"][-1]
+
+    assert "May or may not be in effect: confirm." in notice.text

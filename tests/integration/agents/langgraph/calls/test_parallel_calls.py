@@ -3,6 +3,7 @@
 """The calls of one message keep the order that their tools declare, although LangGraph starts them all at once."""
 
 import asyncio
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import permutations
@@ -163,3 +164,24 @@ async def test_a_call_is_not_made_if_a_middleware_has_blocked_one_that_it_needs(
     await run(sagas.wrap(shop.agent(["ship:b", "pay:a"], middleware=[block_payments])), "async")
 
     assert shop.events == []
+
+
+@pytest.mark.nightly
+def test_an_irreversible_call_waits_for_a_sibling_that_a_middleware_checks_slowly(sagas: Countermand) -> None:
+    shop = Shop()
+    has_returned = threading.Event()
+
+    @wrap_tool_call
+    def guardrail(request: Any, handler: Any) -> Any:
+        name = request.tool_call["name"]
+        if name == "pay":
+            # Longer than a call waits for a sibling of which nothing is known.
+            has_returned.wait(5)
+        answer = handler(request)
+        if name == "announce":
+            has_returned.set()
+        return answer
+
+    sagas.wrap(shop.agent(["pay:a", "announce:b"], middleware=[guardrail])).invoke(GO)
+
+    assert shop.events == ["pay begins", "pay ends", "announce begins", "announce ends"]
