@@ -9,7 +9,7 @@ from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, get_args, get_origin
 
-from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
+from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime, RootModel
 from typing_extensions import is_typeddict
 
 from countermand.saga.model.errors import ToolDeclarationError
@@ -75,7 +75,7 @@ def _check_template(tool: ToolSpec, option: str, template: str) -> None:
 def _holds_records(hint: object) -> bool:
     """Whether a type is a model, a dataclass or a TypedDict, also in a list or a union. A dict of them has its keys."""
     if isinstance(hint, type) and (issubclass(hint, BaseModel) or is_dataclass(hint) or is_typeddict(hint)):
-        return True
+        return not issubclass(hint, RootModel)
     return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
 
 

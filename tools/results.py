@@ -47,7 +47,6 @@ _ERROR_TEXT = re.compile(
         | \x1b\[[\d;]*m       # a terminal's color
     )*
     (?:error|failed|<error>)
-    (?!s?-\w)                 # unlike the name error-logs
     """,
     re.IGNORECASE | re.VERBOSE,
 )

@@ -624,7 +624,6 @@ class ForwardRecovery:
             _record_no_effect(step, fault)
             return
 
-        step.forward.end_attempts()
         # A stopped step needs no probe here: its undo follows, or the rollback probes it if it is irreversible.
         has_answer = self._probed is not None and not step.forward.probe_unavailable
         if self._tool.probe is not None and not has_answer and not step.scheduling.stopped_by_rollback:

@@ -104,7 +104,6 @@ class SagaStep:
                 snapshot=recorded.snapshot,
                 has_unanswered_attempt=recorded.stray_attempt,
                 has_lost_attempt=recorded.lost_attempt,
-                was_only_rejected=recorded.only_rejected,
                 partly_done=recorded.partly_done,
             ),
             undo=UndoState(
@@ -143,7 +142,6 @@ class SagaStep:
             left_out=self.payload_ref,
             stray_attempt=self.forward.has_unanswered_attempt,
             lost_attempt=self.forward.has_lost_attempt,
-            only_rejected=self.forward.was_only_rejected,
             partly_done=self.forward.partly_done,
             pending=self.polling.pending if self.polling else None,
         )
@@ -220,7 +218,7 @@ class SagaStep:
     @property
     def window(self) -> timedelta:
         """For how long finding no effect proves nothing: a request may be on its way, or its effect not visible yet."""
-        if not self.may_land_late or self.forward.was_only_rejected:
+        if not self.may_land_late:
             return self.tool.visible_within
         still_running = self.tool.timeout if self.forward.has_lost_attempt else timedelta()
         return still_running + self.tool.late_window(self.call)

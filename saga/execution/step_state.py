@@ -184,7 +184,6 @@ class ForwardCallState:
         has_unanswered_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
         has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
         had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
-        was_only_rejected: The call has failed, and no attempt is in transit: each was throttled, or got no connection.
         partly_done: The tool or its probe reported that the call had only a part of its effect.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         probe_unavailable: The latest probe failed, but a later one may succeed.
@@ -201,7 +200,6 @@ class ForwardCallState:
     has_unanswered_attempt: bool = False
     has_lost_attempt: bool = False
     had_request_in_transit: bool = False
-    was_only_rejected: bool = False
     partly_done: bool = False
     not_called: bool = False
     probe_unavailable: bool = False
@@ -217,11 +215,6 @@ class ForwardCallState:
     def start_activity(self, activity: "asyncio.Task[StepOutput]") -> None:
         """Record the activity of the current attempt."""
         self.activity = activity
-        self.was_only_rejected = False
-
-    def end_attempts(self) -> None:
-        """Record that the recovery has seen the end of every attempt, and makes no more."""
-        self.was_only_rejected = not self.had_request_in_transit
 
     def record_unanswered_attempt(self) -> None:
         """Record that a request may still reach the provider."""

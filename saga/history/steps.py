@@ -74,9 +74,6 @@ class RecordedStep(FrozenModel):
     snapshot: OptionalSnapshot = None
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
     stray_attempt: bool = Field(default=True, description="False only if no attempt can take effect late.")
-    only_rejected: bool = Field(
-        default=False, exclude_if=lambda rejected: not rejected, description="No attempt is in transit."
-    )
     lost_attempt: bool = Field(
         default=False, exclude_if=lambda lost: not lost, description="No worker has reported the end of some attempt."
     )
@@ -275,7 +272,6 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     return _change(
         forward,
         stray_attempt=known.stray_attempt or other.stray_attempt,
-        only_rejected=known.only_rejected and other.only_rejected,
         lost_attempt=known.lost_attempt or other.lost_attempt,
         partly_done=known.partly_done or other.partly_done,
         started=min(start_times, default=None),

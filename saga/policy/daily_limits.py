@@ -129,6 +129,9 @@ class DailyLimitReservations:
             if reservation.args == args and self._is_unused(reservation):
                 # For example, a card was declined, and the same amount is now charged to another card.
                 return reservation
+        if is_already_counted:
+            # An earlier saga of the same run has made the payment, and holds its reservation.
+            return None
         return self._saga.register(reserve_limit, args, rule="limit.day")
 
     def assign(self, reservation: SagaStep, step: SagaStep) -> None:

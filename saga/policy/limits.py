@@ -166,7 +166,7 @@ class SpendingTracker:
 
     def adds_cost(self, call: ValidatedCall, price: Money) -> bool:
         """Whether a call increases what the saga costs. The delivery of a purchase that is paid for does not."""
-        before = self.expenses()
+        before = [*self.inherited.spent, *self.expenses()]
         after = [*before, _expense(call, price)]
         return purchases_in(after) != purchases_in(before)
 

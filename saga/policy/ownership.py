@@ -86,10 +86,9 @@ def _id_values(value: JsonValue) -> Iterator[str]:
         for item in value:
             yield from _id_values(item)
     elif isinstance(value, dict):
-        # The caller has chosen a mapping's keys and values, so all are checked but the quantities in {"lamp": 2}.
-        yield from _id_values([*value, *(each for each in value.values() if not isinstance(each, int | float))])
-    # Models often pass an empty text for a value that they don't have.
-    elif value not in {None, ""}:
+        # The caller has chosen a mapping's keys and values, so all are checked.
+        yield from _id_values([*value, *value.values()])
+    elif value is not None:
         yield str(value)
 
 

@@ -33,7 +33,7 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, StepContext
-from countermand.saga.pipeline.attempts import in_thread, tool_of_attempt
+from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.inner_calls import OuterAttempt, OuterCall, outer_attempt
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.saga.policy.taint import has_traced_values
@@ -187,6 +187,9 @@ class TransactionScope(Protocol):
 
 block_scope: ContextVar[TransactionScope | None] = ContextVar("countermand_scope", default=None)
 """The scope of the ``with sagas.transaction()`` around the running code."""
+
+reads_for_saga: ContextVar[bool] = ContextVar("countermand_reads_for_saga", default=False)
+"""Whether a saga has called the running code, as it calls a probe or a ``check``. No policy applies to its reads."""
 
 
 def current_scope(config: RunnableConfig | None = None) -> TransactionScope | None:
@@ -417,8 +420,8 @@ class SagaTool(WrappingTool):
         # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
         if outer is not None:
             return None
-        # A thread of a pool has no scope either, and must not skip ``owns``. A probe reads on its saga's behalf.
-        is_unchecked = self.declaration.needs_guard and tool_of_attempt() is None
+        # A thread of a pool has no scope either, and must not skip ``owns``.
+        is_unchecked = self.declaration.needs_guard and not reads_for_saga.get()
         if self.declaration.effect is EffectKind.READ and not is_unchecked:
             return None
         raise NoTransaction(self.name)

@@ -75,7 +75,9 @@ class ObjectReader:
         returned = await self._read(call)
         if returned is None:
             return ObjectReadResult(None)
-        check_returned("read", returned)
+        if is_response(returned):
+            # Anything else is the object, which may be a job with the status "failed".
+            check_returned("read", returned)
         fields = as_fields(returned)
 
         version = None
@@ -198,7 +200,9 @@ def value_digests(fields: JsonObject | None) -> tuple[str, ...]:
 def check_returned(role: str, returned: object) -> None:
     """Raise ``ToolUnavailable`` if the user's function has returned a client's response with an error status.
 
-    Any other value is not examined. It is the object's own data, which may well have a field "error".
+    A dict, a text or a model is not examined. It is the object's own data, which may well have a field "error".
     """
-    if is_response(returned) and (failure := failure_in(returned, {})):
+    if isinstance(returned, Mapping | str | BaseModel):
+        return
+    if failure := failure_in(returned, {}):
         raise ToolUnavailable(f"{role} returned {failure}")

@@ -128,13 +128,13 @@ class _UpdateRestorer:
             return ObjectSnapshot(before=before, after=after, has_after=True)
 
         intended = await self._intended(step, args)
-        if step.attempt > 1 and differing_fields(pick(after, intended), intended):
-            # This read is late, so the value may be a person's. The undo then compares the object with ``sets``.
-            return None
         changed = differing_fields(before, after)
         # If ``sets`` names a field that ``read`` does not show, the call may have changed it under another name.
         unseen = _unseen_fields(intended, after)
         if intended and not unseen:
+            if step.attempt > 1 and differing_fields(pick(after, intended), intended):
+                # This read is late, so the value may be a person's. The undo then compares the object with ``sets``.
+                return None
             # ``sets`` names all that the call changes. Any other difference is somebody else's, and is ignored.
             changed = [name for name in changed if name in intended]
         # Say the call closes an issue that was closed already. Then no change is to be expected, and the read is

@@ -6,14 +6,12 @@ LangGraph starts all calls of a message at once. Each of them then waits here fo
     send_email, book                      book, then the e-mail, which can't be undone; the same refusal
 
 Nothing announces which calls a graph will really make. A middleware may block one, and a hand-written node makes one
-after the other. So a call waits only for a short time for a sibling that has not begun, unless that sibling's own task
-is at work, as in a middleware that checks the call. It is then refused.
+after the other. So a call waits only for a short time for a sibling that has not begun. It is then refused.
 """
 
 import asyncio
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -24,11 +22,11 @@ from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind
 
-_SIBLING_START_TIMEOUT = 3.0
-"""Seconds that a call waits for a sibling to begin, while no other call of the message runs."""
+_SIBLING_START_TIMEOUT = 10.0
+"""Seconds that a call waits for a sibling to begin, while no other call of the message runs.
 
-_SIBLING_TASK_TIMEOUT = 120.0
-"""The same while the sibling's task is at work. It may be waiting for a lock that this call's middleware holds."""
+A middleware may take that long, as when it has a model check the sibling.
+"""
 
 
 class ParallelCallStatus(Enum):
@@ -90,16 +88,10 @@ class ParallelCall:
 
 
 class ParallelCallOrder:
-    """The calls of one message. Their tools report from any thread, and wait on the engine's loop.
+    """The calls of one message. Their tools report from any thread, and wait on the engine's loop."""
 
-    Args:
-        calls: The calls.
-        is_starting: Whether the task of one of them is running, and has not reached its tool yet.
-    """
-
-    def __init__(self, calls: Sequence[ParallelCall], is_starting: Callable[[], bool]) -> None:
+    def __init__(self, calls: Sequence[ParallelCall]) -> None:
         self.calls = calls
-        self._is_starting = is_starting
         self._lock = threading.Lock()
         # Completed and replaced at each change of a status. Unlike an asyncio event, any thread can complete it.
         self._changed = Future[None]()
@@ -138,7 +130,6 @@ class ParallelCallOrder:
             # that it has ended. So a resumed call does not wait for the reads that have not begun.
             not_coming = self._expected_reads() if is_repeat else []
 
-        deadline = time.monotonic() + _SIBLING_TASK_TIMEOUT
         while True:
             with self._lock:
                 awaited = [other for other in self._awaited_by(call) if other not in not_coming]
@@ -148,8 +139,7 @@ class ParallelCallOrder:
                     return
                 changed = asyncio.wrap_future(self._changed)
             has_changed, _ = await asyncio.wait([changed], timeout=_SIBLING_START_TIMEOUT)
-            may_yet_begin = self._is_starting() and time.monotonic() < deadline
-            if not has_changed and not may_yet_begin:
+            if not has_changed:
                 not_coming += self._give_up_on(awaited)
 
     def _find(self, name: str, call_id: str | None) -> ParallelCall | None:

@@ -385,7 +385,7 @@ class StepCall:
             invocation.tool.definition,
             self._code.context,
             caller,
-            partial(self._code.job, invocation),
+            partial(self._code.job, invocation, args),
         )
         thread = transaction.caller_threads.add(caller)
         self._code.context.thread = None if dispatcher.detached else thread

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -29,16 +28,17 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.pending import Failed
+from countermand.saga.model.serialization import load
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import EffectKind, StepContext
+from countermand.saga.model.types import EffectKind, JsonObject, StepContext
 from countermand.saga.pipeline.inner_calls import outer_attempt
 from countermand.saga.pipeline.spans import as_current
 from countermand.tools.adapters.call_context import CapturedCallContext
 from countermand.tools.adapters.internals import is_async
-from countermand.tools.adapters.result_serialization import UntypedResult
+from countermand.tools.adapters.result_serialization import UntypedResult, as_json
 from countermand.tools.adapters.saga_tool import ToolInvocation, content_of, current_scope
 from countermand.tools.adapters.saga_tool_factory import record_result
-from countermand.tools.call import Call
+from countermand.tools.call import Call, arguments_of
 
 _ADVISE_SUCCESS = (
     "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
@@ -91,15 +91,15 @@ class ToolRunner:
         self._scope = current_scope(invocation.config)
         self._tool = invocation.tool.declaration
         self._definition = invocation.tool.definition
-        self._first_arguments: dict[str, object] | None = None
+        self._first_arguments: JsonObject = {}
 
-    def job(self, invocation: ToolInvocation, step: StepContext) -> CallerJob[BaseModel]:
+    def job(self, invocation: ToolInvocation, recorded: JsonObject, step: StepContext) -> CallerJob[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
         # These belong to the activity, whose context the caller's thread does not have.
         span = get_current_span()
         if outer := outer_attempt.get():
             outer.run_in(self._scope)
-        invocation = self._with_first_arguments(invocation)
+        invocation = self._with_unchanged_arguments(invocation, recorded)
         call = invocation.as_call(step)
 
         def run() -> BaseModel:
@@ -115,15 +115,17 @@ class ToolRunner:
         is_concurrent = self._tool.effect is EffectKind.READ and may_outlive_timeout
         return CallerJob(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
 
-    def _with_first_arguments(self, invocation: ToolInvocation) -> ToolInvocation:
-        """Give the first attempt the caller's own objects, and each later one a copy of them as they were then.
+    def _with_unchanged_arguments(self, invocation: ToolInvocation, recorded: JsonObject) -> ToolInvocation:
+        """Replace each argument that an earlier attempt has changed by its recorded value.
 
         Otherwise a tool that runs ``order.total += shipping`` would charge more with each resend.
         """
-        if self._first_arguments is None:
-            self._first_arguments = deepcopy(invocation.chosen)
-            return invocation
-        return replace(invocation, arguments={**invocation.arguments, **deepcopy(self._first_arguments)})
+        arguments = dict(invocation.arguments)
+        for name, value in invocation.chosen.items():
+            current = as_json(value)
+            if self._first_arguments.setdefault(name, current) != current:
+                arguments[name] = arguments_of(load(self._tool.args, recorded))[name]
+        return replace(invocation, arguments=arguments)
 
     @contextmanager
     def _attempting(self, call: Call) -> Generator[ToolAttemptResult]:

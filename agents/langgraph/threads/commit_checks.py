@@ -19,8 +19,10 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.toolset import bound
 from countermand.saga.policy.limits import check_session
 from countermand.saga.recovery.saga_reader import read_saga
+from countermand.tools.adapters.saga_tool import reads_for_saga
 
 
 def session_limit(transaction: Transaction) -> Limit:
@@ -89,13 +91,15 @@ async def check_result(check: CommitCheck, state: object, transaction: Transacti
         return await asyncio.wait_for(verdict, seconds)
 
     def in_sync_run() -> object:
-        verdict = check(state, report)
-        return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
+        with bound(reads_for_saga, value=True):
+            verdict = check(state, report)
+            return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
 
     async def in_async_run() -> object:
-        # A sync check must not block the application's event loop.
-        verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
-        return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
+        with bound(reads_for_saga, value=True):
+            # A sync check must not block the application's event loop.
+            verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+            return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
 
     # A thread can't be stopped, but the rollback need not wait for it.
     limit = asyncio.timeout(seconds)

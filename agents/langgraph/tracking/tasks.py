@@ -82,7 +82,6 @@ class _TaskAttempt:
         may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
         detached: How many graphs with a thread of their own the attempt has run.
         error: What the attempt has raised.
-        has_ended: Whether it has returned or raised.
     """
 
     id: str
@@ -95,7 +94,6 @@ class _TaskAttempt:
     may_call: Sequence[str]
     detached: int = 0
     error: BaseException | None = None
-    has_ended: bool = False
 
 
 class SuperstepShift(NamedTuple):
@@ -216,7 +214,6 @@ class TaskTracker(GraphCallbackHandler):
                 self._read_messages(graph, outputs, graph.step + 1)
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
-            attempt.has_ended = True
             self._pause_for_approval(attempt)
             self._record_plain_functions(attempt.graph, self.completion.answered_without_tool(outputs))
             self.completion.node_returned(attempt.agent_node, outputs)
@@ -238,7 +235,6 @@ class TaskTracker(GraphCallbackHandler):
         failed_task = self._task_of(run_id)
         if failed_task:
             failed_task.error = error
-            failed_task.has_ended = True
             if isinstance(error, ParentCommand):
                 self._handoffs.task_left_graph(failed_task.agent_node, error)
             # The node returns no answers, so nothing shows which of those calls it has made.
@@ -452,15 +448,10 @@ class TaskTracker(GraphCallbackHandler):
         if key not in self._call_orders:
             calls = [self._parallel_call(call, answers.get(call["id"]), attempt) for call in asked]
             # The tools of a message start in several threads.
-            self._call_orders.setdefault(key, ParallelCallOrder(calls, partial(self._is_starting_call, attempt.graph)))
+            self._call_orders.setdefault(key, ParallelCallOrder(calls))
         siblings = self._call_orders[key]
         if call := siblings.begin(name, call_id, attempt.id):
             attempt.task.slots[run_id] = ParallelCallSlot(siblings, call)
-
-    def _is_starting_call(self, graph: TrackedGraphRun) -> bool:
-        """Whether an agent's task for one call is running, and has not reached its tool yet."""
-        running = [each.task for each in [*self._attempts.values()] if each.graph is graph and not each.has_ended]
-        return any(task.only_call and not task.slots for task in running)
 
     def _parallel_call(self, call: ToolCall, answer: ToolMessage | None, attempt: _TaskAttempt) -> ParallelCall:
         """Describe a call of a message. It may have ended already, before the run was paused."""

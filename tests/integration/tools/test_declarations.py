@@ -17,7 +17,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from langchain_core.tools import StructuredTool
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, RootModel, create_model
 
 from countermand import (
     Call,
@@ -446,6 +446,22 @@ def test_a_resend_gets_the_arguments_as_they_were_passed(sagas: Countermand) -> 
     assert ([*charges.values()], order.total) == ([110], 110)
 
 
+def test_a_resend_may_still_fill_in_its_callers_object(sagas: Countermand) -> None:
+    outages = [ConnectionRefusedError()]
+
+    @irreversible(idempotent=True, approval="never")
+    def price(order: Order) -> None:
+        if outages:
+            raise outages.pop()
+        order.total = 110
+
+    order = Order(total=0)
+    with sagas.transaction():
+        price(order)
+
+    assert order.total == 110
+
+
 def test_a_probe_that_returns_zero_causes_no_second_effect(sagas: Countermand) -> None:
     balances: list[int] = []
 
@@ -483,13 +499,8 @@ def test_an_order_whose_status_has_moved_on_is_not_placed_again(sagas: Counterma
     assert (report.state, len(orders)) == ("needs_attention", 1)
 
 
-@pytest.mark.parametrize(
-    ("other", "state"), [("Errors of Youth", "needs_attention"), ("Error-Correcting", "compensated")]
-)
-def test_an_undo_by_values_is_not_repeated_for_what_its_data_looks_like(
-    sagas: Countermand, other: str, state: str
-) -> None:
-    cart = [other, "Dune"]
+def test_an_undo_by_values_is_not_repeated_for_what_its_data_looks_like(sagas: Countermand) -> None:
+    cart = ["Errors of Youth", "Dune"]
 
     def remove(call: Call) -> list[str]:
         cart.remove(call.args["title"])
@@ -499,7 +510,9 @@ def test_an_undo_by_values_is_not_repeated_for_what_its_data_looks_like(
     def add(title: str) -> None:
         cart.append(title)
 
-    assert (rolled_back_after(sagas, lambda: add("Dune")).state, cart) == (state, [other, "Dune"])
+    report = rolled_back_after(sagas, lambda: add("Dune"))
+
+    assert (report.state, cart) == ("needs_attention", ["Errors of Youth", "Dune"])
 
 
 def test_an_undo_that_returns_coroutines_in_a_dict_has_not_succeeded(sagas: Countermand) -> None:
@@ -517,10 +530,10 @@ def test_an_undo_that_returns_coroutines_in_a_dict_has_not_succeeded(sagas: Coun
 
 
 def test_a_lock_names_a_field_of_a_model() -> None:
-    def pay(orders: list[Order], by_item: dict[str, Order]) -> int:
-        return len(orders) + len(by_item)
+    def pay(orders: list[Order], by_item: dict[str, Order], cart: RootModel[str]) -> object:
+        return orders, by_item, cart
 
-    irreversible(locks=["total:{args.orders.total}", "item:{args.by_item}"])(pay)
+    irreversible(locks=["total:{args.orders.total}", "item:{args.by_item}", "cart:{args.cart}"])(pay)
     with pytest.raises(ToolDeclarationError, match="has fields: name one"):
         irreversible(locks="order:{args.orders}")(pay)
 

@@ -7,7 +7,7 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from itertools import count
 from typing import Any, Literal
 
@@ -46,7 +46,7 @@ from countermand.saga.model.ids import LATE
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
-from tests.support.own_graphs import GO, Scripted, asks, says, with_deadline
+from tests.support.own_graphs import GO, Scripted, asks, says
 
 SOON = timedelta(seconds=0.3)
 PROMPT: dict[str, Any] = {"lands_within": SOON, "visible_within": SOON}
@@ -601,18 +601,3 @@ def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:
     report = run(sagas, guest_list(rows, max_attempts=1), "abc")
 
     assert ([residual.status for residual in report.residuals], rows) == (["watching"], [])
-
-
-@pytest.mark.parametrize(("first", "is_watched_for_long"), [("429", False), ("request lost", True)])
-def test_only_a_request_in_transit_is_watched_for_long(
-    sagas: Countermand, first: Fault, *, is_watched_for_long: bool
-) -> None:
-    faults: list[Fault] = ["429"] * 100
-    shop = Shop(first, *faults)
-
-    with with_deadline(sagas, 1) as impatient:
-        report = run(impatient, shop.tool(lands_within=timedelta(hours=1)), shop.item)
-
-    (residual,) = report.residuals
-    assert residual.watched_until
-    assert (residual.watched_until - datetime.now(UTC) > timedelta(minutes=30)) is is_watched_for_long

@@ -1,10 +1,10 @@
 """Taint by value, and ownership by the application, in a user's graph."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -12,7 +12,7 @@ from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, interrupt
 
 from countermand import Call, Countermand, NoTransaction, Principal, compensable, read_only
-from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
+from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
 @read_only(trusted_output=False, sensitive=("what",))
@@ -174,19 +174,13 @@ def test_a_probe_may_call_a_read_that_declares_owns(sagas: Countermand) -> None:
     assert orders == {"lamp"}
 
 
-@pytest.mark.parametrize(("item", "ordered"), [("lamp", [{"lamp": 2}]), ("desk", [])])
-def test_an_empty_text_and_a_quantity_are_no_ids(sagas: Countermand, item: str, ordered: list[object]) -> None:
-    orders: list[object] = []
+@pytest.mark.parametrize("style", ["sync", "async"])
+async def test_a_check_may_call_a_read_that_declares_owns(sagas: Countermand, desk: Desk, style: str) -> None:
+    @read_only(owns=lambda _: True)
+    def is_booked(what: str) -> bool:
+        return what in desk.booked
 
-    @read_only(ids={"result.id": "sku"})
-    def search() -> dict[str, str]:
-        return {"id": "lamp"}
+    agent = sagas.wrap(desk.agent("book:seat"), check=lambda _state, _report: is_booked("seat"))
+    await (agent.ainvoke(GO) if style == "async" else asyncio.to_thread(agent.invoke, GO))
 
-    @compensable(undo=lambda _: orders.clear(), ids={"quantities": "sku", "gift": "sku"})
-    def order(quantities: dict[str, int], gift: str = "") -> None:
-        orders.append(gift or quantities)
-
-    model = says(asks("search"), asks("order", quantities={item: 2}), "Done.")
-    sagas.wrap(create_agent(model, [search, order])).invoke(GO)
-
-    assert orders == ordered
+    assert desk.booked == ["seat"]

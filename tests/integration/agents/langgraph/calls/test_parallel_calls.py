@@ -175,7 +175,7 @@ def test_an_irreversible_call_waits_for_a_sibling_that_a_middleware_checks_slowl
     def guardrail(request: Any, handler: Any) -> Any:
         name = request.tool_call["name"]
         if name == "pay":
-            # Longer than a call waits for a sibling of which nothing is known.
+            # As long as a model may take to check the call.
             has_returned.wait(5)
         answer = handler(request)
         if name == "announce":
