@@ -196,18 +196,20 @@ class OutcomeClassifier:
         """Raise ``ToolUnavailable`` to have an undo repeated, or ``ToolRefused`` to leave it to a person."""
         is_fault = fault_in(response, call.args)
         if self.matches_refusal(call.with_result(response)):
-            problem, cause = f"{as_text(response):.200}", "refusals= matches that"
-            may_repeat = is_fault
-        else:
-            # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
-            echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
-            problem, cause = failure_in(response, echoed), "that looks like an error"
-            # Data may only look like an error, and a second undo by values could remove an equal effect.
-            may_repeat = is_fault or is_response(response) or self.options.get("undo_by", "values") != "values"
-        if problem:
-            kind = ToolUnavailable if may_repeat else ToolRefused
-            advice = f"{cause}; if it is a success, let the undo return None"
-            raise kind(for_developer(f"the undo returned {problem}", advice))
+            kind = ToolUnavailable if is_fault else ToolRefused
+            advice = "refusals= matches that; if it is a success, let the undo return None"
+            raise kind(for_developer(f"the undo returned {as_text(response):.200}", advice))
+
+        # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
+        echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
+        failure = failure_in(response, echoed)
+        if failure is None:
+            return
+        if is_fault or is_response(response) or self.options.get("undo_by", "values") != "values":
+            raise ToolUnavailable(f"the undo returned {failure}")
+        # It may be data that only looks like an error, and a second undo by values could remove an equal effect.
+        advice = 'return None for a success; to have the undo repeated, raise the error, or declare undo_by="id"'
+        raise ToolRefused(for_developer(f"the undo returned {failure}", advice))
 
     def is_ambiguous(self, content: object) -> bool:
         """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""

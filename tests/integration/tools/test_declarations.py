@@ -496,7 +496,7 @@ def test_an_order_whose_status_has_moved_on_is_not_placed_again(sagas: Counterma
 
     report = rolled_back_after(sagas, check_out)
 
-    assert (report.state, len(orders)) == ("needs_attention", 1)
+    assert (report.state, len(orders)) == ("compensating", 1)
 
 
 def test_an_undo_by_values_is_not_repeated_for_what_its_data_looks_like(sagas: Countermand) -> None:

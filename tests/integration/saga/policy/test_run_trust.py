@@ -11,7 +11,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, interrupt
 
-from countermand import Call, Countermand, NoTransaction, Principal, compensable, read_only
+from countermand import Call, Countermand, Principal, compensable, read_only
+from countermand.saga.model.errors import NoTransaction
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
