@@ -303,7 +303,9 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
 def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Countermand) -> None:
     statuses = ["succeeded", "failed"]
 
-    @compensable(undo=lambda _: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None))
+    @compensable(
+        undo=lambda _: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None), undo_by="id"
+    )
     def charge() -> str:
         return "pi_1"
 

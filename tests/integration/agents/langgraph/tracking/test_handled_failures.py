@@ -111,7 +111,7 @@ _FAILURES = [
 )
 def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: Desk, failure: object) -> None:
     answers = [None, failure]
-    book = compensable(undo=lambda call: answers.pop() or desk.cancel(call.result))(desk.reserve)
+    book = compensable(undo=lambda call: answers.pop() or desk.cancel(call.result), undo_by="id")(desk.reserve)
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
         raise LookupError(book("seat"))
@@ -216,7 +216,7 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
         desk.cancel({"number": number})
 
     lenient = StructuredTool.from_function(cancel, description="Cancel.", handle_tool_error=True)
-    book = compensable(undo=lambda call: getattr(lenient, method)(input=call.result))(desk.reserve)
+    book = compensable(undo=lambda call: getattr(lenient, method)(input=call.result), undo_by="id")(desk.reserve)
     assert lenient.invoke({"number": 0}) == "Error: down"
 
     with pytest.raises(SagaRolledBack), sagas.transaction():
