@@ -74,9 +74,11 @@ def _check_template(tool: ToolSpec, option: str, template: str) -> None:
 
 def _holds_records(hint: object) -> bool:
     """Whether a type is a model, a dataclass or a TypedDict, also in a list or a union. A dict of them has its keys."""
-    if isinstance(hint, type) and (issubclass(hint, BaseModel) or is_dataclass(hint) or is_typeddict(hint)):
-        return not issubclass(hint, RootModel)
-    return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
+    if get_origin(hint):
+        return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
+    if is_dataclass(hint) or is_typeddict(hint):
+        return True
+    return isinstance(hint, type) and issubclass(hint, BaseModel) and not issubclass(hint, RootModel)
 
 
 def _check_identifies_action(tool: ToolSpec, argument: str) -> None:

@@ -122,7 +122,7 @@ class OutcomeClassifier:
         if returned is True:
             return ProbeResult(ProbeAnswer.LANDED, self.results.record_found(None))
 
-        if isinstance(returned, Number) and returned is not False and not returned:
+        if returned is not False and isinstance(returned, Number) and not returned:
             # It may be a count of effects, or the balance that the call has left.
             raise BrokenCallback(for_developer("its probe has failed", _ADVISE_NO_ZERO))
 

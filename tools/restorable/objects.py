@@ -25,6 +25,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConf
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.pipeline.http_and_network_errors import status_of
 from countermand.tools.call import Call
 from countermand.tools.classifier import AsyncCallback
 from countermand.tools.results import failure_in, has_fields_as_dict, is_response
@@ -75,7 +76,7 @@ class ObjectReader:
         returned = await self._read(call)
         if returned is None:
             return ObjectReadResult(None)
-        if is_response(returned):
+        if is_response(returned) or status_of(returned):
             # Anything else is the object, which may be a job with the status "failed".
             check_returned("read", returned)
         fields = as_fields(returned)
