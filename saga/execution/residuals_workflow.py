@@ -426,7 +426,8 @@ class ResidualsWorkflow:
         """Commit a saga that stopped after its pivot, if it is intact, because ``by_saga`` has finished its run."""
         async with self._deciding:
             # Only the calls of a graph's run have request ids. Any other saga has no run that another could finish.
-            is_run_of_graph = all(step.call.request for step in self._held)
+            # A reservation against a daily limit has none either.
+            is_run_of_graph = any(step.call.request for step in self._held)
             # Unlike an operator who accepts the saga, a run must not commit it with a call in doubt, or after a
             # termination or a restore. ``can_go_forward`` rules those out.
             if is_run_of_graph and self._is_intact() and can_go_forward(self.report().saga):

@@ -90,6 +90,10 @@ class InheritedSpending(FrozenModel):
         """The tool of each call."""
         return [tool for tool, _ in self.calls]
 
+    def plus(self, later: "InheritedSpending") -> "InheritedSpending":
+        """Return the calls of both."""
+        return InheritedSpending(calls=self.calls + later.calls, spent=self.spent + later.spent)
+
     def renamed(self, new_names: Mapping[str, str]) -> "InheritedSpending":
         """Return the same calls under the current names of their tools."""
         calls = tuple((new_names.get(tool, tool), purchase) for tool, purchase in self.calls)
@@ -110,11 +114,17 @@ class SpendingTracker:
     Args:
         limits: The policy's limits.
         earlier: What the session's earlier sagas spent.
+
+    Attributes:
+        inherited: The calls of the saga that has stopped after its pivot, and whose run this one finishes.
+        kept: The calls of this run that earlier sagas have kept. They count only against limits: a person may revoke
+            them at any time, so they pay for nothing, and complete no group.
     """
 
     def __init__(self, limits: Limits, earlier: Sequence[StepExpense]) -> None:
         self.earlier = earlier
         self.inherited = InheritedSpending()
+        self.kept = InheritedSpending()
         self._limits = limits
         self._calls: dict[SagaStep, _CountedCall] = {}
 
@@ -127,6 +137,7 @@ class SpendingTracker:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
         self._limits = limits
         self.inherited = self.inherited.renamed(new_names)
+        self.kept = self.kept.renamed(new_names)
         for call in self._calls.values():
             call.tool = new_names.get(call.tool, call.tool)
             if call.expense:
@@ -151,12 +162,15 @@ class SpendingTracker:
         return expenses
 
     def for_successor(self) -> InheritedSpending:
-        """The calls of this saga's run that are certainly in effect, for a later saga that continues that run."""
+        """This saga's calls that are certainly in effect, for a later saga that continues its run."""
         steps = [step for step in self._calls if step.is_finished]
         calls = [(self._calls[step].tool, purchase_of(step.tool, step.args)) for step in steps]
-        return InheritedSpending(
-            calls=(*self.inherited.calls, *calls), spent=(*self.inherited.spent, *self.expenses(steps))
-        )
+        return InheritedSpending(calls=tuple(calls), spent=tuple(self.expenses(steps)))
+
+    @property
+    def before_in_run(self) -> InheritedSpending:
+        """The calls that this saga's run has made in earlier sagas."""
+        return self.kept.plus(self.inherited)
 
     def needs_price(self, call: ValidatedCall) -> bool:
         """Whether a limit depends on what a call costs."""
@@ -179,7 +193,7 @@ class SpendingTracker:
         for agent, limit in self._tool_limits(call):
             self._check_tool_limit(call.tool.name, agent, limit, expense)
         if expense is not None:
-            _check_purchase("saga", self._limits.saga, [*self.inherited.spent, *self.expenses()], expense)
+            _check_purchase("saga", self._limits.saga, [*self.before_in_run.spent, *self.expenses()], expense)
             _check_purchase("session", self._limits.session, [*self.earlier, *self.expenses()], expense)
 
     def _check_declares_cost(self, call: ValidatedCall) -> None:
@@ -204,13 +218,13 @@ class SpendingTracker:
         """Refuse one more call of a tool if it exceeds ``limit``, which counts the calls of ``agent``, or of all."""
         steps = self.steps(tool, agent)
         # An inherited call does not name its agent, so it counts against the limit of each agent.
-        calls_so_far = len(steps) + self.inherited.tools.count(tool)
+        calls_so_far = len(steps) + self.before_in_run.tools.count(tool)
         if limit.count is not None and calls_so_far >= limit.count:
             raise PolicyRefused("limit.tool", f"{tool} may be called {limit.count} times in a transaction")
         if expense is None:
             return
 
-        inherited = [earlier for earlier in self.inherited.spent if earlier.tool == tool]
+        inherited = [earlier for earlier in self.before_in_run.spent if earlier.tool == tool]
         # Only the money is left to check: a tool's count is a number of calls, not of purchases.
         _check_purchase("tool", Limit(money=limit.money), [*inherited, *self.expenses(steps)], expense)
 

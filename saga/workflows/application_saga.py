@@ -31,6 +31,7 @@ from countermand.saga.model.reports import (
     CauseKind,
     PendingStep,
     RollbackCause,
+    SagaReport,
     SagaState,
     can_go_forward,
     keeps_calls,
@@ -306,7 +307,7 @@ class ApplicationSaga:
         if isinstance(undeclared, list):
             self._saga.record_undeclared(tuple(map(str, undeclared)))
         if kept := delta.changes.get(CONTINUES_KEPT):
-            self._guard.spending.inherited = InheritedSpending.model_validate(kept)
+            self._guard.spending.kept = InheritedSpending.model_validate(kept)
             self._saga.record_kept_part()
 
     def _learn(self, seen: SessionPolicyState) -> None:
@@ -351,15 +352,21 @@ class ApplicationSaga:
     def _how_it_ended(self) -> TransactionResult:
         """The saga's report, with what the client's next saga, or a repeat of its request, needs to know."""
         report = self._saga.report()
-        may_be_continued = can_go_forward(report) or keeps_calls(report)
         return TransactionResult(
             report=report,
             session=self._guard.session_state(),
-            # Another saga may finish the run, under the same limits.
-            spending_to_inherit=self._guard.spending.for_successor() if may_be_continued else InheritedSpending(),
+            spending_to_inherit=self._spending_to_inherit(report),
             answer=self._end.answer if self._end and self._end.commit else {},
             repeated=repeated_steps(self._saga.steps),
         )
+
+    def _spending_to_inherit(self, report: SagaReport) -> InheritedSpending:
+        """The calls that count in another saga, if one may continue this run."""
+        spending = self._guard.spending
+        if keeps_calls(report):
+            return spending.before_in_run.plus(spending.for_successor())
+        # A saga that goes forward learns of the kept calls from its client's state, as this one has.
+        return spending.for_successor() if can_go_forward(report) else InheritedSpending()
 
     # Serving a call.
 

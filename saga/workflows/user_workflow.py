@@ -127,11 +127,11 @@ async def workflow_saga(
         yield WorkflowSaga(committed, principal)
         return
 
-    if options is not None:
-        workflow.upsert_memo({OPTIONS: options})
     executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = PolicyGuard(executor, policy or Policy(), served_tools(), SessionPolicyState())
     async with commit_or_roll_back(guard):
+        if options is not None:
+            workflow.upsert_memo({OPTIONS: options})
         guard.check_policy()
         yield WorkflowSaga(guard, principal)
 

@@ -320,7 +320,7 @@ class SagaTool(WrappingTool):
     ) -> object:
         invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         outer = self._join_outer(invocation)
-        scope = self._scope(config, outer)
+        scope = self._scope(invocation, outer)
         runs_here = scope is None or not runs_on_worker(self.declaration)
         if runs_here and inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
@@ -342,7 +342,7 @@ class SagaTool(WrappingTool):
     ) -> object:
         invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         outer = self._join_outer(invocation)
-        if scope := self._scope(config, outer):
+        if scope := self._scope(invocation, outer):
             return await scope.acall(invocation)
         await self.wait_for_rate_slot()
         if outer:
@@ -404,25 +404,27 @@ class SagaTool(WrappingTool):
             raise outer.passed_on(error)  # noqa: B904 - mostly the same error, whose cause must stay
         inner.end(CallOutcome.DONE)
 
-    def _scope(self, config: RunnableConfig, outer: OuterAttempt | None) -> TransactionScope | None:
+    def _scope(self, invocation: ToolInvocation, outer: OuterAttempt | None) -> TransactionScope | None:
         """Return the call's scope, or None if it needs no transaction because it is a read or part of ``outer``.
 
         Raises:
             NoTransaction: The call needs a transaction, and there is none.
         """
-        scope = current_scope(config)
+        scope = current_scope(invocation.config)
         if scope is not None and outer is None:
             return scope
         if self.declaration.needs_worker:
             # Only an activity can run such a tool, so even a read has to be a step.
             raise NoTransaction(self.name)
 
-        # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
-        if outer is not None:
-            return None
-        # A thread of a pool has no scope either, and must not skip ``owns``.
-        is_unchecked = self.declaration.needs_guard and not reads_for_saga.get()
-        if self.declaration.effect is EffectKind.READ and not is_unchecked:
+        if self.declaration.effect is EffectKind.READ:
+            # A thread of a pool has no scope either, and must not skip ``owns``. Nor may a model within a ``check``.
+            is_trusted = reads_for_saga.get() and invocation.call_id is None
+            may_run = is_trusted or not self.declaration.needs_guard
+        else:
+            # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
+            may_run = outer is not None
+        if may_run:
             return None
         raise NoTransaction(self.name)
 

@@ -184,7 +184,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
         with pytest.raises(ToolRefused, match="needs book"):
             deliver("another order")
 
-    graph, _ = stopped_past_its_pivot(sagas, desk, rest, rollback="on_error")
+    graph, _ = stopped_past_its_pivot(sagas, desk, rest, rollback="on_error", policy=PER_DAY)
     report = graph.invoke(None, THREAD).report
 
     with pytest.raises(CountermandError, match="was completed after it had stopped"):

@@ -11,7 +11,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, interrupt
 
-from countermand import Call, Countermand, Principal, compensable, read_only
+from countermand import Call, Countermand, Principal, SagaRolledBack, compensable, read_only
 from countermand.saga.model.errors import NoTransaction
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
@@ -185,3 +185,17 @@ async def test_a_check_may_call_a_read_that_declares_owns(sagas: Countermand, de
     await (agent.ainvoke(GO) if style == "async" else asyncio.to_thread(agent.invoke, GO))
 
     assert desk.booked == ["seat"]
+
+
+def test_a_model_within_a_check_does_not_skip_owns(sagas: Countermand, desk: Desk) -> None:
+    shown: list[str] = []
+
+    @read_only(owns=lambda _: False)
+    def show_order(what: str) -> None:
+        shown.append(what)
+
+    judge = desk.agent("show_order:grace", tools=[show_order])
+    with pytest.raises(SagaRolledBack, match="NoTransaction"):
+        sagas.wrap(desk.agent("book:seat"), check=lambda _state, _report: bool(judge.invoke(GO))).invoke(GO)
+
+    assert shown == []

@@ -178,23 +178,22 @@ def test_a_run_that_is_resumed_twice_stays_within_its_limits(sagas: Countermand,
     assert desk.booked == ["room", "seat"]
 
 
-def test_a_resumed_run_delivers_what_its_first_part_has_paid_for(sagas: Countermand) -> None:
-    purchase: Any = {"price": lambda _: Money(amount=80, currency="usd"), "alternatives": [], "purchase": "what"}
-    desk = Desk(**purchase)
+def test_a_resumed_run_keeps_no_half_of_a_group(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=lambda call: desk.cancel(call.result))
+    def pay(what: str) -> dict[str, int]:
+        return desk.reserve(f"payment for {what}")
 
-    @irreversible(paid_by="book", approval="never", **purchase)
-    def deliver(what: str) -> None:
-        desk.reserve(f"delivery of {what}")
-
-    graph = resumable(desk, asks("deliver", what="seat"), "Done.", tools=[deliver])
-    policy = Policy(limits=Limits(day=Limit(money=Money(amount=100, currency="usd"))))
-    agent = sagas.wrap(graph, rollback="on_request", policy=policy, principal=Principal(tenant=uuid.uuid4().hex))
+    first, second = [asks("book", what="seat"), asks("pay", what="seat")], asks("book", what="room")
+    model = says(*first, LookupError(), second, LookupError())
+    graph = create_agent(model, [desk.book, pay], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, rollback="on_request", policy=Policy(all_or_none=(("book", "pay"),)))
     with pytest.raises(LookupError):
         agent.invoke(GO, THREAD)
 
-    agent.invoke(None, THREAD)
+    with pytest.raises(SagaRolledBack, match="partly_compensated"):
+        agent.invoke(None, THREAD)
 
-    assert desk.booked == ["delivery of seat", "seat"]
+    assert desk.booked == ["payment for seat", "seat"]
 
 
 def test_a_refused_purchase_of_a_kept_run_does_not_count_against_the_day(sagas: Countermand) -> None:
