@@ -426,7 +426,7 @@ class ResidualsWorkflow:
         """Commit a saga that stopped after its pivot, if it is intact, because ``by_saga`` has finished its run."""
         async with self._deciding:
             # Only the calls of a graph's run have request ids. Any other saga has no run that another could finish.
-            # A reservation against a daily limit has none either.
+            # The steps that reserve a daily limit never have such an id.
             is_run_of_graph = any(step.call.request for step in self._held)
             # Unlike an operator who accepts the saga, a run must not commit it with a call in doubt, or after a
             # termination or a restore. ``can_go_forward`` rules those out.
