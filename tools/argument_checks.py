@@ -73,7 +73,10 @@ def _check_template(tool: ToolSpec, option: str, template: str) -> None:
 
 
 def _holds_records(hint: object) -> bool:
-    """Whether a type is a model, a dataclass or a TypedDict, also in a list or a union. A dict of them has its keys."""
+    """Whether a type is a model, a dataclass or a TypedDict, or a list or union of them.
+
+    A dict of them does not count, because its own keys name the locks.
+    """
     if get_origin(hint):
         return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
     if is_dataclass(hint) or is_typeddict(hint):

@@ -245,7 +245,10 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
 
 
 def _filled_by_graph(tool: BaseTool, *, with_defaults: bool = False) -> list[str]:
-    """The parameters of a tool's code that only a running graph can fill, such as its state or its config."""
+    """The parameters of a tool's code that only a running graph can fill, such as its state or its config.
+
+    An injected parameter that has a default is listed only ``with_defaults``.
+    """
     code = code_of(tool)
     hints = hints_of(code)
     injected = injected_names(tool)
@@ -253,9 +256,9 @@ def _filled_by_graph(tool: BaseTool, *, with_defaults: bool = False) -> list[str
     names: list[str] = []
     for name, parameter in inspect.signature(code).parameters.items():
         is_config = hints.get(name) is RunnableConfig
-        counts = with_defaults or parameter.default is parameter.empty
+        is_needed = with_defaults or parameter.default is parameter.empty
         # An injected idempotency key is filled by the step.
-        if is_config or (name in injected and counts and not is_key(name)):
+        if is_config or (name in injected and is_needed and not is_key(name)):
             names.append(name)
     return names
 
