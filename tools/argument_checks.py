@@ -46,6 +46,14 @@ def check_named_arguments(tool: ToolSpec, alternatives: Sequence[str]) -> None:
             _check_identifies_action(tool, argument)
 
 
+def with_template_defaults(tool: ToolSpec) -> ToolSpec:
+    """Let a call that omits an argument name the same object as one that passes its default."""
+    paths = arguments_in(" ".join([*tool.locks, tool.once_per]))
+    named = {path.partition(".")[0] for path in paths}
+    defaults = {name: value for name, value in defaults_of(tool.args).items() if name in named and value is not None}
+    return replace(tool, template_defaults=defaults)
+
+
 def _check_template(tool: ToolSpec, option: str, template: str) -> None:
     """Check the template that names the object of a call, such as ``cart:{principal.user}:{args.items.sku}``."""
     subject = f"tool {tool.name!r}: {option} has {template!r}"
@@ -106,10 +114,6 @@ def _check_identifies_action(tool: ToolSpec, argument: str) -> None:
             f"{subject}, whose equal values can be written differently, such as 10.5 and 10.50: use an id, a date, or "
             "an integer of minor units"
         )
-    # Only a model's fields are recorded with their defaults. With a plain JSON schema, a call that omits the argument
-    # would differ from a call that passes the default.
-    if field is None and schema.get("default") is not None:
-        raise ToolDeclarationError(f"{subject}: remove its default from the JSON schema")
 
 
 def _may_be_collection(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> bool:

@@ -39,7 +39,7 @@ from countermand.saga.model.types import (
     StepContext,
     UndoResult,
 )
-from countermand.tools.argument_checks import check_named_arguments, with_trust
+from countermand.tools.argument_checks import check_named_arguments, with_template_defaults, with_trust
 from countermand.tools.call import Call, call_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.matches import Matches, Quantity
@@ -108,6 +108,7 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     tool = _with_values(replace(bare, restore=classifier.results.restore), options)
     _check_combinations(tool, options)
     check_named_arguments(tool, options.get("alternatives") or ())
+    tool = with_template_defaults(tool)
     tool = with_trust(tool, options)
 
     if undo := options.get("undo"):

@@ -66,7 +66,8 @@ class ToolOptions(TypedDict, total=False):
 
     Attributes:
         timeout: The time limit of one attempt at the call or its undo. By default it is five minutes, and 10 seconds
-            for a read that is a step.
+            for a read that is a step. A longer time also replaces the 10 seconds of ``probe``, ``read``, ``price`` and
+            ``owns``.
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline.
         optional: Whether a run may commit after a refusal or an outage of this tool; by default, only if it reads.

@@ -31,7 +31,6 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import ReserveSlot
 from countermand.saga.recovery.backup_restore import check_not_restored
 from countermand.settings import Queues, Settings, rates_in
-from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
 
 _EXPIRE_EVERY = timedelta(hours=1)
@@ -71,10 +70,7 @@ async def serving(
         audit = await asyncio.to_thread(open_audit_log, settings)
         stack.push_async_callback(asyncio.to_thread, audit.close)
 
-        cache = ContextCache(redis)
-        # These set context variables for the activities: where a session's facts are cached, which model files may be
-        # opened, and which sandbox runs scripts.
-        stack.enter_context(publish_facts_to(cache))
+        # These set context variables for the activities: which model files they may open, and their sandbox.
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
 
@@ -86,7 +82,7 @@ async def serving(
 
         plugin = CountermandPlugin(
             tools,
-            cache=cache,
+            cache=ContextCache(redis),
             feed=SessionFeed(patient),
             audit=audit,
             notify=settings.notify_urls.get_secret_value().split(),

@@ -68,7 +68,7 @@ from countermand.saga.model.activity_inputs import (
     undoable_name,
 )
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
+from countermand.saga.model.default_timeouts import FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import (
     NotStarted,
     PartlyDone,
@@ -102,7 +102,7 @@ from countermand.saga.pipeline.inner_calls import OuterCall
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
 
 _READ_AFTER_WITHIN = timedelta(seconds=10)
-"""How long a call's response waits for the read of its object."""
+"""How long a call's response may always wait for the read of its object."""
 
 _RATE_TOLERANCE = timedelta(milliseconds=20)
 """A call whose rate slot is this near is made at once: a timer and another activity would take longer."""
@@ -157,6 +157,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
     """Make a call, with the probe and the read that share its activity."""
     tool = outer.tool
     call = outer.call
+    read_deadline = _lookup_deadline(tool)
     if not step.has_rate_slot:
         # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
         # whether the call had been made.
@@ -179,10 +180,9 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
                 await _confirm_refusal(refusal, tool, call, args, pipeline)
             raise
 
-    # A restorable tool has ``tracking``. If its call has succeeded, its object is read in the same activity.
-    if tool.tracking is None or output.result is None or output.failure is not None:
+    if output.result is None or output.failure is not None:
         return output
-    snapshot = await _read_after(tool, tool.tracking, call, step.args, pipeline=pipeline)
+    snapshot = await _read_after(tool, call, step.args, pipeline, deadline=read_deadline)
     return StepOutput(result=output.result, snapshot=snapshot)
 
 
@@ -259,25 +259,34 @@ def _read(
 
     @activity.defn(name=read_name(tool))
     async def read(step: StepInput) -> ObjectSnapshot:
-        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.READ, CALL_TIMEOUT, step.call)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.READ, tool.lookup_timeout, step.call)):
             snapshot = await before(this_attempt(step.call), load(tool.args, step.args))
             return recordable_snapshot(snapshot)
 
     return read
 
 
+def _lookup_deadline(tool: ToolSpec) -> float:
+    """When a lookup that starts now has to end, by the event loop's clock."""
+    return asyncio.get_running_loop().time() + tool.lookup_timeout.total_seconds()
+
+
 async def _read_after(
-    tool: ToolSpec, tracking: SnapshotReaders, call: StepContext, args: JsonObject, *, pipeline: AttemptPipeline
+    tool: ToolSpec, call: StepContext, args: JsonObject, pipeline: AttemptPipeline, *, deadline: float
 ) -> ObjectSnapshot | None:
     """Read the object of a successful call, so that its undo can recognize a later change by another party.
 
-    No failure, not even a cancel, may lose the call's response. An undo can do without this snapshot.
+    No failure, not even a cancel, may lose the call's response. An undo can do without this snapshot. So a slow read
+    gets only the time that its activity has left until ``deadline``.
     """
+    if tool.tracking is None:
+        return None
+    time_left = timedelta(seconds=deadline - asyncio.get_running_loop().time())
     # The read shares its call's rate slot, because the response is not durable until the activity ends.
-    request = AttemptRequest(tool, ToolOperation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
+    request = AttemptRequest(tool, ToolOperation.READ, max(time_left, _READ_AFTER_WITHIN), call, has_rate_slot=True)
     try:
         async with run_attempt(pipeline, request):
-            snapshot = await _read_with_retries(tracking, call, load(tool.args, args))
+            snapshot = await _read_with_retries(tool.tracking, call, load(tool.args, args))
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
         log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}")
@@ -308,7 +317,8 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         # Read these first: an attempt that ends while the probe runs may land just after the probe's read.
         may_still_land = pipeline.attempts.may_still_land(step.call)
         attempt_runs = pipeline.attempts.is_running(step.call)
-        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, step.call)):
+        read_deadline = _lookup_deadline(tool)
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, tool.lookup_timeout, step.call)):
             await check_environment(step.call)
             stored = StepPayloads(step.args, None, step.snapshot)
             if step.left_out is not None:
@@ -338,8 +348,8 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             with suppress(UnserializableResult):
                 result = result_payload(tool, probed.result)
         snapshot = None
-        if step.recovering and tool.tracking is not None and result is not None:
-            snapshot = await _read_after(tool, tool.tracking, call, stored.args, pipeline=pipeline)
+        if step.recovering and result is not None:
+            snapshot = await _read_after(tool, call, stored.args, pipeline, deadline=read_deadline)
         failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
         return ProbeOutput(
             answer=probed.answer,
@@ -372,10 +382,10 @@ async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> Pro
 async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPipeline) -> bool:
     """Whether a tool's probe misses a finished call's effect. Raises if the probe fails."""
     snapshot = step.snapshot
-    changed_nothing = snapshot is not None and snapshot.has_after and snapshot.before == snapshot.after
+    changed_nothing = snapshot is not None and snapshot.changed_nothing
     if step.result is None or tool.probe is None or changed_nothing:
         return False
-    async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT)):
+    async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, tool.lookup_timeout)):
         await check_environment(step.call)
         call = step.call.model_copy(update={"snapshot": snapshot})
         return await finds_effect(tool, call, recorded_args(tool, step.args), only_own=True) is False
@@ -388,7 +398,7 @@ def _price(
 
     @activity.defn(name=price_name(tool))
     async def price(step: StepInput) -> Money:
-        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, tool.lookup_timeout)):
             return await price_of(step.call, load(tool.args, step.args))
 
     return price
@@ -401,7 +411,7 @@ def _owns(
 
     @activity.defn(name=owns_name(tool))
     async def owns(step: StepInput) -> bool:
-        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, tool.lookup_timeout)):
             return await is_owner(step.call, load(tool.args, step.args))
 
     return owns

@@ -42,7 +42,6 @@ from countermand.saga.model.activity_inputs import (
     undoable_name,
 )
 from countermand.saga.model.default_timeouts import (
-    CALL_TIMEOUT,
     FIRST_RETRY_PAUSE,
     HEARTBEAT_TIMEOUT,
     LONGEST_RETRY_PAUSE,
@@ -237,7 +236,7 @@ async def look_up(step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering:
         given,
         result_type=ProbeOutput,
         summary=f"did step {step.no} land?",
-        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
+        start_to_close_timeout=step.tool.lookup_timeout + step.tool.rate_wait,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(attempts),
     )
@@ -254,7 +253,7 @@ async def ask_before_call(
         StepInput(call=step.call, args=step.args),
         result_type=result_type,
         summary=summary,
-        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
+        start_to_close_timeout=step.tool.lookup_timeout + step.tool.rate_wait,
         retry_policy=_retries(PROBE_ATTEMPTS),
     )
 

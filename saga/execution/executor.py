@@ -32,7 +32,6 @@ from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import STARTED_BY, StepId, execution_of
-from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import (
     LASTING,
@@ -180,7 +179,7 @@ class SagaExecutor:
             raise self._ledger.fail(RollbackCause(kind=CauseKind.LIMIT, message=why))
 
         no = len(self.steps) + 1
-        locks = lock_names(tool.locks, args, self.principal)
+        locks = tool.locks_of(args, self.principal)
         if action:
             # The action's name is a lock too, so that two sagas can't both find that it has not been done yet.
             locks += (action,)

@@ -60,8 +60,9 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
 def recordable_snapshot(snapshot: ObjectSnapshot) -> ObjectSnapshot:
     """Return a snapshot, or raise ``ToolRefused`` unless a payload can hold it exactly, as an undo needs it."""
     fields = snapshot.model_dump()
-    why = over_limit("object", json_bytes(fields), MAX_BYTES, "let read return fewer fields") or violation(fields)
-    if why:
+    why = over_limit("object", json_bytes(fields), MAX_BYTES, "let read return fewer fields")
+    # Only Python reads a snapshot, so a provider's 64-bit ids are exact.
+    if why := why or violation(fields, allows_large_numbers=True):
         raise ToolRefused(for_developer("its object can't be recorded", why))
     return snapshot
 

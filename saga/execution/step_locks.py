@@ -52,7 +52,6 @@ from countermand.saga.model.lock_names import (
     FIND_ACTION,
     OncePerLookup,
     OncePerStatus,
-    action_values,
     arguments_in,
 )
 from countermand.saga.model.reports import CompensationStatus, LockWait
@@ -414,7 +413,7 @@ def _digest_of_action(tool: ToolSpec, args: JsonObject, principal: Principal) ->
     for name in arguments_in(tool.once_per):
         if isinstance(args.get(name), list | dict):
             raise ToolRefused(f"{name} identifies the action, so it must be a single value")
-    return digest(json.dumps(action_values(tool.once_per, args, principal)))
+    return digest(json.dumps(tool.action_of(args, principal)))
 
 
 def _id_of(step: SagaStep) -> StepId:

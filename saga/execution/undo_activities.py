@@ -45,7 +45,6 @@ from countermand.saga.model.activity_inputs import (
     undoable_name,
 )
 from countermand.saga.model.changed_values import UndoPreview
-from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
     AuditLogRewound,
@@ -252,7 +251,7 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
 
     @activity.defn(name=preview_name(tool.name))
     async def preview(given: PreviewInput) -> UndoPreview:
-        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, CALL_TIMEOUT)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, tool.lookup_timeout)):
             step = await _committed_step(given)
             if not step.in_effect or await is_superseded(activity.client(), step.call):
                 return UndoPreview(is_gone=True)
@@ -268,8 +267,10 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 return await tool.preview(call, args)
 
             is_found = await finds_effect(tool, call, args)
-            if not is_found and tool.probes_by_values and tool.undo_names_effect:
-                # Say a booking was moved to another day. Its probe misses it now, and its undo still finds it.
+            if is_found is False and tool.probes_by_values:
+                # Say a booking was moved to another day. Its probe misses it now, just as if it had been cancelled.
+                if not tool.undo_names_effect:
+                    return UndoPreview(is_gone=True, may_have_changed=True)
                 is_found = None
             return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
 

@@ -282,10 +282,9 @@ def _explains_no_trace(call: StepContext) -> bool:
     snapshot = call.snapshot
     if snapshot is None or not snapshot.has_after:
         return False
-    call_changed_nothing = snapshot.before == snapshot.after
     # An earlier attempt at the undo may have restored the object, and its response was lost.
     is_retry = call.attempt > 1
-    return call_changed_nothing or is_retry
+    return snapshot.changed_nothing or is_retry
 
 
 async def undo_without_result(

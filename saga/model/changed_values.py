@@ -53,6 +53,7 @@ class UndoPreview(FrozenModel):
     Attributes:
         has_looked: False if the tool can't preview its undo.
         is_gone: Whether its probe no longer finds the effect.
+        may_have_changed: Whether that probe would also miss an effect whose values somebody has changed.
         cells: What the undo would restore.
         obstacle: Why the undo would stop, if its cells don't show that.
         objection: Why the tool's ``undoable`` forbids the undo. No undo of a later step is expected to change that.
@@ -62,6 +63,7 @@ class UndoPreview(FrozenModel):
 
     has_looked: bool = True
     is_gone: bool = False
+    may_have_changed: bool = False
     cells: tuple[ChangedValue, ...] = ()
     obstacle: Text = ""
     objection: Text = ""

@@ -8,7 +8,7 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel
 
 CALL_TIMEOUT = timedelta(seconds=10)
-"""The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
+"""The default time limit of one attempt at a read, a probe or a price."""
 
 LANDS_WITHIN = timedelta(minutes=3)
 """How long a provider may take to apply a request by default. Gateways give up after 30 to 60 s; writes land later."""

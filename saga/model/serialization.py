@@ -220,9 +220,9 @@ def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of
             return rfc8785.dumps(value).decode()
 
 
-def violation(value: JsonValue) -> str | None:
+def violation(value: JsonValue, *, allows_large_numbers: bool = False) -> str | None:
     """The first field that is not I-JSON or nested too deeply, as ``path: reason``; None if the value is valid."""
-    return _violation(value, ())
+    return _violation(value, (), math.inf if allows_large_numbers else MAX_INTEGER)
 
 
 def well_formed(text: str) -> str:
@@ -258,9 +258,9 @@ def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue
             return value
 
 
-def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:
+def _violation(value: JsonValue, path: Sequence[str | int], max_integer: float) -> str | None:
     """Check a value that is at ``path`` in a call's arguments, and then its parts."""
-    reason = _why_invalid(value, depth=len(path))
+    reason = _why_invalid(value, len(path), max_integer)
     if reason is not None:
         return f"{_shown_path(path)}: {reason}"
     match value:
@@ -268,11 +268,11 @@ def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:
             for name, item in value.items():
                 if not _is_well_formed(name):
                     return f"{_shown_path(path)}: the name {name!a} contains a lone surrogate"
-                if problem := _violation(item, (*path, name)):
+                if problem := _violation(item, (*path, name), max_integer):
                     return problem
         case list():
             for index, item in enumerate(value):
-                if problem := _violation(item, (*path, index)):
+                if problem := _violation(item, (*path, index), max_integer):
                     return problem
         case _:
             pass
@@ -284,13 +284,13 @@ def _shown_path(path: Sequence[str | int]) -> str:
     return fields if len(path) <= _MAX_FIELDS else f"{fields} …"
 
 
-def _why_invalid(value: JsonValue, depth: int) -> str | None:
+def _why_invalid(value: JsonValue, depth: int, max_integer: float) -> str | None:
     """Why a value is not I-JSON, without regard to its parts; None if it is."""
     match value:
         case bool():
             return None
         case int() | float():
-            return _why_invalid_number(value)
+            return _why_invalid_number(value, max_integer)
         case str() if not _is_well_formed(value):
             return f"{value[:_MAX_SHOWN]!a} contains a lone surrogate, which is not valid in JSON"
         case dict() | list() if depth >= MAX_DEPTH:
@@ -299,11 +299,11 @@ def _why_invalid(value: JsonValue, depth: int) -> str | None:
             return None
 
 
-def _why_invalid_number(value: float) -> str | None:
+def _why_invalid_number(value: float, max_integer: float) -> str | None:
     if isinstance(value, float) and not math.isfinite(value):
         return f"{value} is not a JSON number"
     is_read_as_integer = isinstance(value, int) or abs(value) < _EXPONENT
-    if is_read_as_integer and abs(value) > MAX_INTEGER:
+    if is_read_as_integer and abs(value) > max_integer:
         return f"{_shown_number(value)} is beyond 2^53-1, the largest integer that JSON represents exactly"
     return None
 

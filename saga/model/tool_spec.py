@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Generic, Protocol, Self
 
-from pydantic import BaseModel
+from pydantic import BaseModel, JsonValue
 from typing_extensions import TypeVar
 
 from countermand.saga.model.changed_values import UndoPreview
@@ -18,6 +18,7 @@ from countermand.saga.model.default_timeouts import (
     VISIBLE_WITHIN,
 )
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.lock_names import action_values, lock_names
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import (
@@ -28,7 +29,9 @@ from countermand.saga.model.tool_options import (
 )
 from countermand.saga.model.types import (
     EffectKind,
+    JsonObject,
     ObjectSnapshot,
+    Principal,
     ProbeResult,
     StepContext,
     UndoResult,
@@ -86,6 +89,8 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         untrusted_output: Whether a result taints its session: ``trusted_output`` is not True.
         trusted_fields: If set, the only fields of the result that can be the source of a sensitive value.
         sensitive: If set, the values of these arguments are traced to their sources, and the links in all others.
+        template_defaults: The defaults that a plain JSON schema gives to the arguments in ``locks`` and ``once_per``.
+            Unlike those of a pydantic model, they are not among a call's recorded arguments.
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
@@ -113,6 +118,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     approval: Approval = "irreversible"
     locks: tuple[str, ...] = ()
     once_per: str = ""
+    template_defaults: JsonObject = field(default_factory=dict[str, JsonValue], compare=False)
     outbox: bool = False
     formerly: tuple[str, ...] = ()
     idempotent: bool = False
@@ -186,6 +192,14 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         """A copy for the steps that were recorded under one of its former names."""
         return replace(self, name=name)
 
+    def locks_of(self, args: JsonObject, principal: Principal) -> tuple[str, ...]:
+        """The names of the locks that a call takes."""
+        return lock_names(self.locks, self.template_defaults | args, principal)
+
+    def action_of(self, args: JsonObject, principal: Principal) -> list[str]:
+        """The values that identify a call's ``once_per`` action; empty if it has none."""
+        return action_values(self.once_per, self.template_defaults | args, principal)
+
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""
         return self.undoes_by_key or (self.undoes_by_reference and call.reference is not None)
@@ -214,6 +228,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def timeout(self) -> timedelta:
         """The time limit of one attempt at a step's call."""
         return self.declared_timeout or (CALL_TIMEOUT if self.effect is EffectKind.READ else EFFECT_TIMEOUT)
+
+    @property
+    def lookup_timeout(self) -> timedelta:
+        """The time limit of one attempt at a function that only reads: a probe, ``read``, ``price`` or ``owns``."""
+        return max(self.declared_timeout or CALL_TIMEOUT, CALL_TIMEOUT)
 
     @property
     def rate_wait(self) -> timedelta:

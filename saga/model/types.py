@@ -111,6 +111,11 @@ class ObjectSnapshot(FrozenModel):
     version: JsonValue = Field(default=None, exclude_if=lambda version: version is None)
     showed_no_change: bool = Field(default=False, exclude_if=lambda showed_no_change: not showed_no_change)
 
+    @property
+    def changed_nothing(self) -> bool:
+        """Whether the object is known to have had the call's values already."""
+        return self.has_after and self.before == self.after
+
 
 OptionalSnapshot = Annotated[ObjectSnapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
 """Set for a restorable tool; not serialised otherwise."""

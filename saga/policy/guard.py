@@ -36,7 +36,6 @@ from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.lock_names import action_values, lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
@@ -429,7 +428,7 @@ class PolicyGuard:
 
         The action is looked up this early because a repeat needs no approval or price. The step looks it up again.
         """
-        if not action_values(call.tool.once_per, call.args, self.saga.principal):
+        if not call.tool.action_of(call.args, self.saga.principal):
             return call
         try:
             earlier = await find_once_per_status(
@@ -473,7 +472,7 @@ class PolicyGuard:
             step_no=step.step_no,
             key=call_key_of(step),
             principal=self.saga.principal,
-            locks=lock_names(call.tool.locks, call.args, self.saga.principal),
+            locks=call.tool.locks_of(call.args, self.saga.principal),
             request=call.caller.request,
             context=call.caller.context,
             queue=call.caller.queue,

@@ -69,6 +69,7 @@ _IN_PREVIEW: dict[str, str] = {
     ExpectedOutcome.UNAVAILABLE: "can't be undone now",
     ExpectedOutcome.IRREVERSIBLE: "can't be undone",
     ExpectedOutcome.GONE: "undone already",
+    ExpectedOutcome.NOT_FOUND: "changed or undone since, for a person to check",
 }
 _IN_REPORT: dict[str, str] = {
     SagaState.COMPENSATED: "undone",

@@ -164,6 +164,11 @@ class PreviewedSaga(FrozenModel):
     changes: tuple[str, ...]
     uses: tuple[str, ...]
 
+    @property
+    def changed_nothing(self) -> bool:
+        """Whether the saga never had an effect. An order that staff have cancelled has had one."""
+        return self.saga.showed_no_change and self.preview.prospect is ExpectedOutcome.GONE
+
     def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
         is_unclear = any(step.may_depend_on_others for step in self.preview.steps) and not self._has_locks_like(newer)
@@ -271,8 +276,8 @@ class RevocationJob:
         for saga, undo_previews in zip(page.sagas, previews_by_saga, strict=True):
             previewed.append(_previewed(saga, predictor.predict(saga, undo_previews), undo_previews))
         if self._status.selection.last:
-            # A page then has one saga. If nothing of it is in effect, it is not the job's, and the search continues.
-            previewed = [each for each in previewed if each.preview.prospect is not ExpectedOutcome.GONE]
+            # A page then has one saga. If that was no order, the search continues.
+            previewed = [each for each in previewed if not each.changed_nothing]
         await self._store("preview", self._status.previewed_pages + 1, previewed)
         self._count_page(previewed)
 

@@ -44,6 +44,7 @@ class ExpectedOutcome(StrEnum):
         IRREVERSIBLE: It stays in effect.
         UNAVAILABLE: Its tool is gone, or its provider did not respond.
         GONE: It is undone already.
+        NOT_FOUND: Its probe by values misses it, so it was either undone or changed.
     """
 
     UNDO = "undo"
@@ -52,6 +53,7 @@ class ExpectedOutcome(StrEnum):
     IRREVERSIBLE = "irreversible"
     UNAVAILABLE = "unavailable"
     GONE = "gone"
+    NOT_FOUND = "not_found"
 
 
 _IN_WORDS = {
@@ -61,6 +63,7 @@ _IN_WORDS = {
     ExpectedOutcome.IRREVERSIBLE: "can't be undone",
     ExpectedOutcome.UNAVAILABLE: "can't be undone now",
     ExpectedOutcome.GONE: "is undone already",
+    ExpectedOutcome.NOT_FOUND: "was changed or undone since",
 }
 _FOR_CUSTOMER = _IN_WORDS | {
     ExpectedOutcome.UNCHECKED: "will be undone",
@@ -70,7 +73,13 @@ _FOR_CUSTOMER = _IN_WORDS | {
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
 
-_OF_SAGA = (ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE, ExpectedOutcome.UNDO, ExpectedOutcome.IRREVERSIBLE)
+_OF_SAGA = (
+    ExpectedOutcome.CONFLICT,
+    ExpectedOutcome.UNAVAILABLE,
+    ExpectedOutcome.UNDO,
+    ExpectedOutcome.NOT_FOUND,
+    ExpectedOutcome.IRREVERSIBLE,
+)
 """A saga has the first of these that one of its steps has. So one conflict leaves the whole saga alone."""
 
 
@@ -94,7 +103,8 @@ class StepPreview(FrozenModel):
     @property
     def may_depend_on_others(self) -> bool:
         """Whether the undos of newer sagas may change its expected outcome."""
-        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _AFTER_OTHERS
+        was_changed = self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE, ExpectedOutcome.NOT_FOUND}
+        return was_changed or self.note == _AFTER_OTHERS
 
     @property
     def title(self) -> str:
@@ -326,7 +336,7 @@ def _predict_without_conflict(
     if follows_another and not is_predictable:
         return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS, values=to_restore)
     if is_gone:
-        return _preview(step, ExpectedOutcome.GONE)
+        return _preview(step, ExpectedOutcome.NOT_FOUND if undo_preview.may_have_changed else ExpectedOutcome.GONE)
     # Without values to show, the note says what the undo does.
     return _preview(step, ExpectedOutcome.UNDO, note="" if undo_preview.cells else step.undo or "", values=to_restore)
 

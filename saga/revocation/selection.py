@@ -18,7 +18,6 @@ from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
-from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
@@ -55,7 +54,7 @@ class Selection(SagaFilters):
         until: They began before this time.
         after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must be in the
             request's scope.
-        last: Only the newest of them that has an effect left. The preview has at most this one saga.
+        last: Only the newest of them that changed anything and is not revoked.
         task_queue: The task queue of their application. ``Countermand.preview_revoke`` sets its own.
 
     A filter that is passed must have a value. Otherwise a missing user id would choose the sagas of all users.
@@ -142,7 +141,10 @@ class SelectedStep(FrozenModel):
 
 
 class SelectedSaga(FrozenModel):
-    """A saga with its steps, the last one first. ``money`` is what its undos return, in minor units by currency."""
+    """A saga with its steps, the last one first. ``money`` is what its undos return, in minor units by currency.
+
+    With ``showed_no_change``, each step was an update after which its object looked as before.
+    """
 
     id: str
     execution: str
@@ -152,6 +154,7 @@ class SelectedSaga(FrozenModel):
     money: dict[str, int]
     four_eyes: bool
     thread: str
+    showed_no_change: bool
     steps: tuple[SelectedStep, ...]
 
 
@@ -294,8 +297,13 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
         money=net_amounts(undoable, tools),
         four_eyes=record.four_eyes,
         thread=record.thread,
+        showed_no_change=all(map(_showed_no_change, in_effect)),
         steps=tuple(steps),
     )
+
+
+def _showed_no_change(step: RecordedStep) -> bool:
+    return step.snapshot is not None and (step.snapshot.changed_nothing or step.snapshot.showed_no_change)
 
 
 def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> SelectedStep:
@@ -320,6 +328,7 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
 def _lock_templates_of(step: RecordedStep, tools: Toolset) -> tuple[str, ...]:
     """The templates of a step's locks. Empty if it had no lock, or a release has changed or removed its tool's."""
     tool = tools.find(step.tool)
-    templates = tool.locks if tool else ()
-    names = set(lock_names(templates, step.args, step.call.principal))
-    return templates if names and names.issubset(step.call.locks) else ()
+    if tool is None:
+        return ()
+    names = set(tool.locks_of(step.args, step.call.principal))
+    return tool.locks if names and names.issubset(step.call.locks) else ()

@@ -54,7 +54,6 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolRefused,
 )
-from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool_descriptor import describe
@@ -356,9 +355,7 @@ class StepCall:
         if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
             # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock table can see.
             return ()
-        return lock_names(
-            self._tool.locks, recorded_arguments(self._invocation), transaction.saga_client.start.principal
-        )
+        return self._tool.locks_of(recorded_arguments(self._invocation), transaction.saga_client.start.principal)
 
     async def _send(self, caller: WaitingCaller, *, stalled: timedelta) -> SagaReply:
         """Send one request. Raises ``PolicyRefused`` for what only this process can judge.

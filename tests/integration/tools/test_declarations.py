@@ -2,6 +2,7 @@
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A declaration means what it says: no name changes an ending, and one classifier judges calls, probes and undos."""
 
+import asyncio
 import keyword
 import uuid
 from collections.abc import Callable, Iterator
@@ -558,3 +559,72 @@ def test_a_revocation_undoes_by_id_what_a_probe_by_values_misses(sagas: Counterm
         calendar.confirm_revoke(preview.id, by="ada", reason="a mistake")
 
     assert events == {}
+
+
+def test_a_revocation_does_not_report_a_moved_booking_as_undone(sagas: Countermand) -> None:
+    days: set[str] = set()
+
+    @compensable(undo=lambda call: days.discard(call.args["day"]), probe=lambda call: call.args["day"] in days)
+    def book(day: str) -> bool:
+        days.add(day)
+        return True
+
+    with Countermand(book, settings=sagas.settings, name=uuid.uuid4().hex) as calendar:
+        with calendar.transaction() as saga:
+            book("Monday")
+        days.remove("Monday")
+        days.add("Tuesday")
+
+        (previewed,) = calendar.preview_revoke(Selection(id=saga.id), by="ada").sagas
+
+    assert (previewed.outcome, previewed.is_fine) == ("not_found", False)
+
+
+def test_the_default_of_a_json_schema_names_a_lock_and_an_action(sagas: Countermand) -> None:
+    requests: list[dict[str, str]] = []
+    default = uuid.uuid4().hex
+
+    def pay(**given: str) -> None:
+        requests.append(given)
+
+    schema = {"type": "object", "properties": {"invoice": {"type": "string", "default": default}}}
+    declare = compensable(undo=lambda _: None, locks="invoice:{args.invoice}", once_per="{args.invoice}")
+    tool = declare(StructuredTool(name="pay", description="Pay.", args_schema=schema, func=pay))
+    for args in ({}, {"invoice": default}):
+        with sagas.transaction():
+            tool.invoke(args)
+
+    assert requests == [{}]
+    assert tool.declaration.locks_of({}, Principal()) == (f"invoice:{default}",)
+
+
+def test_an_undo_restores_a_64_bit_id_exactly(sagas: Countermand) -> None:
+    owner = 2**63 - 1
+    channel = {"owner": owner}
+
+    @restorable(read=lambda _: channel, write=lambda call: channel.update(call.value), locks=uuid.uuid4().hex)
+    def hand_over() -> None:
+        channel["owner"] = owner - 1
+
+    (step,) = rolled_back_after(sagas, hand_over).steps
+
+    assert (step.outcome, channel) == ("done", {"owner": owner})
+
+
+@pytest.mark.nightly
+def test_a_slow_read_gets_the_timeout_of_its_tool(sagas: Countermand) -> None:
+    ticket = {"status": "open"}
+
+    async def read(_: Call) -> dict[str, str]:
+        await asyncio.sleep(10.5)  # The provider's latency.
+        return ticket
+
+    @restorable(
+        read=read, write=lambda call: ticket.update(call.value), locks=uuid.uuid4().hex, timeout=timedelta(minutes=1)
+    )
+    def close() -> None:
+        ticket["status"] = "closed"
+
+    (step,) = rolled_back_after(sagas, close).steps
+
+    assert (step.outcome, ticket) == ("done", {"status": "open"})

@@ -12,7 +12,6 @@ from countermand.cache.session_feed import SessionFeed
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import tools_of
-from countermand.tools.builtin.facts import publish_facts_to
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.sagas.env import DemoEnv
@@ -36,7 +35,6 @@ async def worker(
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(RedisConnection(url, options))
         cache, feed = ContextCache(redis), SessionFeed(redis)
-        stack.enter_context(publish_facts_to(cache))
         config = client.config()
         config["plugins"] = [CountermandPlugin(tools_of(client), cache=cache, feed=feed)]
         env = DemoEnv(client=Client(**config), task_queue=queue, world=world)

@@ -13,6 +13,7 @@ const PROSPECTS = {
   irreversible: ["Can't be undone", "calm", "lock"],
   unavailable: ["Can't be undone now", "bad", "alert"],
   gone: ["Undone already", "calm", "check"],
+  not_found: ["Changed or undone since", "bad", "alert"],
 };
 
 const HEADINGS = {

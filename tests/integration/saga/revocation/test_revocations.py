@@ -324,10 +324,8 @@ def test_a_sagas_own_edit_of_a_new_object_excuses_no_objection(team: Team) -> No
     assert outcomes(team.preview()) == {saga: "conflict"}
 
 
-def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_already(team: Team) -> None:
+def test_the_last_saga_is_the_applications_own(team: Team) -> None:
     team.retitle(1, "bad")
-    team.retitle(2, "bad")
-    team.tracker.update(2, {"title": "second"})
     with Countermand(settings=team.sagas.settings, name="another") as another:
         with another.transaction(principal=Principal(user=team.user)):
             team.desk.book("seat")
@@ -335,6 +333,14 @@ def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_alread
         team.confirm(team.preview(last=True))
 
     assert (team.titles, team.desk.booked) == (["first", "second"], ["seat"])
+
+
+def test_the_last_saga_stays_the_last_after_staff_have_undone_it(team: Team) -> None:
+    team.retitle(1, "wanted")
+    last = team.retitle(2, "bad")
+    team.tracker.update(2, {"title": "second"})
+
+    assert outcomes(team.preview(last=True)) == {last: "gone"}
 
 
 def test_the_preview_of_the_last_saga_has_only_the_saga_that_is_then_revoked(team: Team) -> None:
