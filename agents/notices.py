@@ -2,7 +2,7 @@
 
 After a rollback, the conversation still has the tool's message "booked". So a notice is added to it::
 
-    Your request was not completed (book hotel: the Ritz is full). Cancelled: book flight (Rome).
+    Your request was not completed (book hotel: the Ritz is full). Undone: book flight (Rome).
     Nothing remains in effect. Reference: run-4f2a
 
 The model reads that message too, so an effect is named with enough values to tell it from similar ones.
@@ -99,8 +99,8 @@ class CustomerNotice(FrozenModel):
         """Return the default text."""
         opening = _OPENINGS[self.event].format(request="An earlier request" if self.earlier else "Your request")
         lists = {
-            "Cancelled": self.cancelled,
-            "Not cancelled yet": self.cancelling,
+            "Undone": self.cancelled,
+            "Not undone yet": self.cancelling,
             "Still in effect": self.remaining,
             "May or may not be in effect": self.uncertain,
         }
@@ -108,7 +108,7 @@ class CustomerNotice(FrozenModel):
             f"{opening} ({self.reason})." if self.reason else f"{opening}.",
             *(f"{label}: {_listed(effects)}." for label, effects in lists.items() if effects),
             "Nothing remains in effect." if self.nothing_remains else "",
-            "Other changes, if there were any, were not cancelled." if self.others_may_remain else "",
+            "Other changes, if there were any, were not undone." if self.others_may_remain else "",
             _NEXT_STEP_TEXTS[self.next_step],
             "Your last message came too late, and was not acted on." if self.message_ignored else "",
             f"Reference: {self.reference}",

@@ -23,7 +23,7 @@ class Call(Generic[ResultT]):
     Attributes:
         args: The arguments that the model or the caller has chosen, with defaults, and without injected ones.
         error: In ``classify``, the exception.
-        value: In the ``write`` of a ``restorable`` tool, the fields to set.
+        value: In the ``write`` of a ``restorable`` tool, the fields to set. In its ``result``, the object.
         version: In ``write`` and ``delete``, the object's version, if the tool declares ``version=``.
 
     Example::
@@ -116,7 +116,7 @@ class Call(Generic[ResultT]):
         return self._with(error=error)
 
     def with_value(self, value: object, version: object = None) -> Self:
-        """Return a copy for ``write`` or ``delete``."""
+        """Return a copy for ``write``, ``delete`` or ``result``."""
         return self._with(value=value, version=version)
 
     def _with(self, **changes: object) -> Self:

@@ -48,7 +48,7 @@ from countermand.tools.restorable.objects import ObjectReader
 from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import ResultSerializer, held_result
 
-_CALLBACKS = ("undo", "undoable", "probe", "read", "write", "delete", "sets", "price", "owns")
+_CALLBACKS = ("undo", "undoable", "probe", "read", "write", "delete", "sets", "result", "price", "owns")
 
 # The options that a ``ToolSpec`` keeps under their own names.
 _VALUES = (
@@ -77,7 +77,7 @@ _MAY_BE_ANOTHER_CALL = (
     "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
 )
 
-_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price"}
+_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "result": "sets"}
 """The options that would do nothing without another one."""
 
 

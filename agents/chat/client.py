@@ -72,10 +72,10 @@ from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import Ownership, TenantScope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError
+from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError, SagaRolledBack
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.reports import LASTING, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, SagaReport, SagaState, was_revoked
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
@@ -368,6 +368,7 @@ class ChatClient:
         """Wait for the turn's result.
 
         Raises:
+            SagaRolledBack: The ticket is that of a repeated message, and its saga was revoked.
             TurnTerminated: Its saga or its session was terminated, or its conversation has expired.
         """
         if ticket.state is not TurnState.ENDED:
@@ -378,6 +379,8 @@ class ChatClient:
         _check_same_message(ticket, stored.message.turn_id)
         if stored.result is None:
             raise TurnTerminated(stored.failure)
+        if ticket.is_repeat and stored.saga_id:
+            await _check_not_revoked(self.client, stored.saga_id)
         return stored.result
 
     async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
@@ -417,6 +420,14 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
     stored = await conversations_of(client).read_turn(session, turn)
     if stored and stored.saga_id:
         await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
+
+
+async def _check_not_revoked(client: Client, saga_id: str) -> None:
+    """Raise ``SagaRolledBack`` for a revoked saga, whose stored answer still confirms the order."""
+    with suppress(SagaNotFound):
+        report = (await read_saga(client, saga_id)).as_report()
+        if was_revoked(report):
+            raise SagaRolledBack(report)
 
 
 def _check_same_message(ticket: AcceptedTurn, turn_id: str) -> None:

@@ -44,6 +44,7 @@ TEXT = "text"
 """The kinds of events in a session's feed, the stream from which clients show the progress of a turn."""
 
 EXPIRED = "the conversation's state has expired, or was erased: start a new conversation"
+CHANGED_OUTSIDE = "the conversation's state was changed outside this chat: start a new conversation"
 
 _FAILOVER_SECONDS = 30
 

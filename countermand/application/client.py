@@ -58,6 +58,7 @@ from countermand.saga.pipeline.inner_calls import outer_attempt, outer_call
 from countermand.saga.recovery.saga_reader import SagaNotFound
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
+from countermand.tools.adapters.call_context import recorded_name_of
 
 if TYPE_CHECKING:
     from countermand.agents.batch.report import BatchLineResult
@@ -748,8 +749,10 @@ class Countermand:
         engine = _engines.acquire(self, key, parts, start)
         self._engine = engine
 
-        # The engine may be from an earlier run of a Streamlit script. Keep its tools, but use our ``undo_context``.
-        engine.activities.listed = self.activities.listed
+        # The engine runs the undos of all objects that share it. Each run of a Streamlit script has new variables with
+        # the same names, so the newest of a name counts.
+        listed = (*engine.activities.listed, *self.activities.listed)
+        engine.activities.listed = tuple({recorded_name_of(each): each for each in listed}.values())
         if engine.activities is not self.activities:
             engine.activities.registry.merge(self.activities.registry)
         self.activities = engine.activities

@@ -67,6 +67,7 @@ class Conversation:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
             IdempotencyError: The key was used for another message.
             Overloaded: The message has waited too long for Temporal, and was not sent.
+            SagaRolledBack: The message is a repeat, and its saga was revoked.
             TemporalUnreachable: An outage has lasted too long. The turn may go on: the error says how to find it.
             ValueError: There is a key, but the conversation was begun without a ``session``.
         """
@@ -96,6 +97,9 @@ class Conversation:
                 # The message was not sent, so there is no turn to stop.
                 raise
             accepted = await sending
+            if accepted.is_repeat:
+                # The turn belongs to the first delivery, whose caller may still wait.
+                raise
             await chat.cancel(accepted, "its caller stopped waiting")
             # Wait for the rollback: the process may be about to exit.
             with suppress(RPCError):

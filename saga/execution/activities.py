@@ -282,6 +282,8 @@ async def _read_after(
     if tool.tracking is None:
         return None
     time_left = timedelta(seconds=deadline - asyncio.get_running_loop().time())
+    # A provider may have replayed its response to a resent key. The read is then as late as one that is retried.
+    call = call if tool.idempotent else call.model_copy(update={"attempt": 1})
     # The read shares its call's rate slot, because the response is not durable until the activity ends.
     request = AttemptRequest(tool, ToolOperation.READ, max(time_left, _READ_AFTER_WITHIN), call, has_rate_slot=True)
     try:
@@ -297,7 +299,7 @@ async def _read_with_retries(tracking: SnapshotReaders, call: StepContext, args:
     """Repeat a read after a transient fault. Without its value, a person may have to decide on the undo."""
 
     async def read(attempt: int) -> ObjectSnapshot | None:
-        return await tracking.after(call.model_copy(update={"attempt": attempt}), args)
+        return await tracking.after(call.model_copy(update={"attempt": max(attempt, call.attempt)}), args)
 
     for attempt in range(1, PROBE_ATTEMPTS + 1):
         try:

@@ -32,15 +32,15 @@ from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AuditError, FaultKind
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import BATCH_QUEUE, RESIDUALS, StepId
+from countermand.saga.model.ids import BATCH_QUEUE, StepId
 from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStateName, OncePerStatus
-from countermand.saga.model.reports import LASTING, CompensationStatus, SagaReport, StepReport
+from countermand.saga.model.reports import LASTING, CompensationStatus, StepReport
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.records.claimants import read_copy, write_copy
 from countermand.saga.records.store import SagaRecordStore
-from countermand.saga.recovery.saga_reader import read_report, read_residuals, workflows_of
+from countermand.saga.recovery.saga_reader import query_report, workflows_of
 
 _PAUSES = tuple(Backoff(0.1).seconds(total=3))
 """Seconds between checks of a saga that has released the lock, and is about to close."""
@@ -194,7 +194,7 @@ async def _left_in_workflows(
 ) -> _RecordedAction:
     """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
-    report = await _report_of(client, last.id)
+    report = await query_report(client, last.id)
     call_key = call_key_of(key)
     if report and any(step.key == call_key and _has_no_effect(step) for step in report.steps):
         return _RecordedAction("free")
@@ -228,14 +228,6 @@ def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> 
         and workflow.start_time <= closed.decided
         and workflow.typed_search_attributes.get(SAGA_STATE) in {None, closed.state}
     )
-
-
-async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
-    """The saga's report from one of its workflows. A workflow for residuals returns it within a report of its own."""
-    if workflow_id.startswith(RESIDUALS):
-        held = await read_residuals(client, workflow_id)
-        return held.saga if held else None
-    return await read_report(client, workflow_id)
 
 
 def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _RecordedAction:

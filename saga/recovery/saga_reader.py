@@ -200,7 +200,7 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
     if not executions:
         return await _from_record(client, saga_id)
     state = _state_of(executions[-1])
-    report = await _query_report(client, executions[-1].id) if queries else None
+    report = await query_report(client, executions[-1].id) if queries else None
     # Without a worker to answer the query, the record still has the cause and the residuals. An open saga has none yet.
     if report is None and state is not None and state is not SagaState.OPEN:
         report = await _recorded_report(client, saga_id, state)
@@ -227,7 +227,7 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
     )
 
 
-async def _query_report(client: Client, workflow_id: str) -> SagaReport | None:
+async def query_report(client: Client, workflow_id: str) -> SagaReport | None:
     """Ask one of a saga's workflows, of any kind, for the saga's report; None if no worker responds."""
     if workflow_id.startswith(RESIDUALS):
         held = await read_residuals(client, workflow_id)

@@ -24,8 +24,9 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
-from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState, is_unresolved
 from countermand.saga.model.types import Principal
+from countermand.saga.recovery.residuals_client import latest_report
 from countermand.saga.recovery.saga_reader import read_state
 from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, revocation, revoke_as, still_running
 from countermand.saga.revocation.job import (
@@ -134,7 +135,7 @@ async def revoke(
     scope: Scope = DEFAULT_TENANT,
     despite_conflicts: bool = False,
 ) -> SagaReport:
-    """Undo a committed saga, with the checks of a job, and wait for the result. A repeat returns the same result.
+    """Undo a committed saga, with the checks of a job, and wait for the result. A repeat undoes nothing twice.
 
     Args:
         client: Connected with ``CountermandPlugin``.
@@ -166,13 +167,16 @@ async def revoke(
         advice = "the audit log is behind: try again once it has the saga's record"
         raise NotRevocable(for_developer(f"saga {saga_id} can't be checked yet, so nothing was undone", advice))
 
-    if record is not None and record.state in LASTING and await revocation(client, saga_id) is None:
+    is_repeat = await revocation(client, saga_id) is not None
+    if record is not None and record.state in LASTING and not is_repeat:
         if record.four_eyes:
             advice = "its policy has four_eyes: make a preview, as with --dry-run, and let them confirm that"
             raise NotRevocable(for_developer(f"another person has to confirm the revocation of {saga_id}", advice))
         if not despite_conflicts:
             await _check_for_conflicts(client, selected_saga(client, record))
-    return await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
+    report = await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
+    # The undos that the first request has left unfinished may have ended since.
+    return await latest_report(client, report) if is_repeat and is_unresolved(report) else report
 
 
 async def check_may_revoke(client: Client, saga_id: str, scope: Scope) -> None:

@@ -128,7 +128,7 @@ class SagaPreview(FrozenModel):
         id: The saga's id.
         user: On whose behalf it ran.
         summary: What it did.
-        money: What its undos return, in minor units by currency.
+        money: What its undos return, in minor units by currency; empty if some of it may have been returned already.
         steps: Its steps that are in effect, in the order of their undos.
         state: Its state after its revocation; None if the job has left it alone, and in a preview.
     """
@@ -274,16 +274,20 @@ class RevocationPredictor:
         own_touched: dict[str, None] = {}
         undone = _MutableProjectedState(ChainMap(own_values, self._values), ChainMap(own_touched, self._touched))
         steps: list[StepPreview] = []
+        money = saga.money
         for step, undo_preview in zip(saga.steps, undo_previews, strict=True):
             predicted = self._predict_step(step, undo_preview, undone)
             steps.append(predicted)
+            if step.moves_money and predicted.prospect in {ExpectedOutcome.GONE, ExpectedOutcome.NOT_FOUND}:
+                # Say staff have refunded the payment. Nobody must be promised that money again.
+                money = {}
             if isinstance(undo_preview, UndoPreview) and predicted.prospect in {
                 ExpectedOutcome.UNDO,
                 ExpectedOutcome.UNCHECKED,
             }:
                 undone.add_step(step, undo_preview)
 
-        preview = SagaPreview(id=saga.id, user=saga.user, summary=saga.summary, money=saga.money, steps=tuple(steps))
+        preview = SagaPreview(id=saga.id, user=saga.user, summary=saga.summary, money=money, steps=tuple(steps))
         if preview.prospect is ExpectedOutcome.UNDO:
             self._values.update(own_values)
             self._touched.update(own_touched)

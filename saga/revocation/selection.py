@@ -23,7 +23,7 @@ from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, Principal, Text
-from countermand.saga.records.search import SagaFilters, contents_of, declared_id_fields, ids_in, net_amounts
+from countermand.saga.records.search import SagaFilters, amount_of, contents_of, declared_id_fields, ids_in, net_amounts
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -138,6 +138,7 @@ class SelectedStep(FrozenModel):
     changes: tuple[str, ...]
     uses: tuple[str, ...]
     lock_templates: tuple[str, ...] = ()
+    moves_money: bool = False
 
 
 class SelectedSaga(FrozenModel):
@@ -322,6 +323,7 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
         changes=(*locked, *created),
         uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
         lock_templates=_lock_templates_of(step, tools),
+        moves_money=amount_of(step, tools) is not None,
     )
 
 

@@ -224,6 +224,11 @@ def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awa
     return run
 
 
+def recorded_name_of(listed: ContextVar[Any] | str) -> str:
+    """The name under which a saga records an entry of ``undo_context``."""
+    return _SETTING + listed if isinstance(listed, str) else listed.name
+
+
 def _as_json(name: str, value: object) -> str:
     """Encode a listed value. Only scalars are accepted, because JSON would not return any other type unchanged."""
     if type(value) not in {str, int, float, bool, type(None)}:

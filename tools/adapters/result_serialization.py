@@ -37,10 +37,10 @@ from pydantic_core import to_json
 from typing_extensions import is_typeddict, override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.serialization import EXACT_VALUE, difference
 from countermand.saga.model.types import JsonObject
-from countermand.tools.results import ResultSerializer, as_text, has_fields_as_dict
+from countermand.tools.results import ResultSerializer, has_fields_as_dict
 
 _WRAPPED = "result"
 """The field that holds a value which is not a JSON object."""
@@ -52,6 +52,10 @@ _SCALARS = frozenset({str, int, float, bool, NoneType})
 _PACKED = "msgpack"
 _CONVERTED = "converted"
 _FOUND = "found"
+
+_RESULT_LOST = for_developer(
+    "the call has had its effect, but its result was lost", "let probe= return it, or result= for a restorable tool"
+)
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
@@ -134,18 +138,6 @@ class AnyResultSerializer(ResultSerializer):
             return None
         return UntypedResult.model_validate({**_as_fields(found), EXACT_VALUE: [_FOUND, ""]})
 
-    def _restore_found(self, fields: JsonObject) -> object:
-        """Give what a probe has found the type of the tool's result. Raises ``ToolRefused`` if it has no such form."""
-        if self._annotation in (None, NoneType):
-            return None
-        found = _unwrapped(fields)
-        if found is not None:
-            if self._annotation is str:
-                return as_text(found)
-            with suppress(ValidationError):
-                return self._from_json(fields)
-        raise ToolRefused("the call has had its effect, but its result was lost: let a probe return that result")
-
     def _packed(self, value: object) -> list[str] | None:
         """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""
         try:
@@ -171,7 +163,10 @@ class AnyResultSerializer(ResultSerializer):
             raise ToolRefused("the call's result could not be recorded: return what the undo needs as JSON")
         kind, encoded, *class_names = exact
         if kind == _FOUND:
-            return self._restore_found(fields)
+            # Code must not take what a probe has found for the result: it might store a whole contact as its id.
+            if self._annotation in (None, NoneType):
+                return None
+            raise ToolRefused(_RESULT_LOST)
         if kind == _CONVERTED:
             return as_plain(recorded)
         if kind == _LITERAL:

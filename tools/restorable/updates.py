@@ -91,11 +91,13 @@ class _UpdateRestorer:
     ) -> None:
         delete = options.get("delete")
         sets = options.get("sets")
+        result = options.get("result")
         self._results = classifier.results
         self._reader = reader
         self._write = classifier.callback("write", write)
         self._delete = delete and classifier.callback("delete", delete)
         self._sets = sets and classifier.callback("sets", sets)
+        self._result = result and classifier.callback("result", result)
 
     async def before(self, step: StepContext, args: BaseModel) -> ObjectSnapshot:
         """Read the object before the call. Raises ``ToolRefused`` if no undo could restore it."""
@@ -148,7 +150,7 @@ class _UpdateRestorer:
         return ObjectSnapshot(before=pick(before, changed), after=pick(after, changed), has_after=True)
 
     async def probe(self, step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
-        """Tell by the object's current value whether a call has landed. That value is then the call's result."""
+        """Tell by the object's current value whether a call has landed."""
         if step.snapshot is None:
             return ProbeResult(ProbeAnswer.UNKNOWN)
         current = await self._current_fields(step, args)
@@ -163,7 +165,11 @@ class _UpdateRestorer:
             answer = await self._compare_with_intent(step, args, step.snapshot.before, current)
         if answer is not ProbeAnswer.LANDED:
             return ProbeResult(answer)
-        return ProbeResult(answer, self._results.record_found(current and current.get(WHOLE, current)))
+        found = current and current.get(WHOLE, current)
+        if self._result is None:
+            return ProbeResult(answer, self._results.record_found(found))
+        result = await self._result(call_of(args, step).with_value(found))
+        return ProbeResult(answer, self._results.record(result))
 
     async def _compare_with_intent(
         self, step: StepContext, args: BaseModel, before: JsonObject | None, current: JsonObject | None

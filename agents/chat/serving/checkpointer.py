@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -51,7 +51,7 @@ from countermand.cache.sql_checkpointer import (
 from countermand.cache.values import CachedCheckpoint
 from countermand.saga.client.loop_bridge import SyncCaller
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import EffectKind
+from countermand.saga.model.types import EffectKind, FrozenModel
 from countermand.tools.adapters.saga_tool import DECLARED, current_scope
 
 _WRITE_LEASE = 1.5
@@ -68,6 +68,9 @@ _BUFFERED_FOR = 1.0
 
 TURN = "countermand_turn"
 """The entry of a checkpoint's metadata that names the turn which has written it."""
+
+_LINEAGE = "countermand_lineage"
+"""The entry of a checkpoint's metadata that holds its ``_TurnLineage``."""
 
 _DECISIONS = "countermand_decisions"
 """The metadata entry with the model decisions not yet sent to the saga, so that they survive a lost run."""
@@ -284,14 +287,38 @@ class RunStartPoint(NamedTuple):
     Attributes:
         thread: The thread's id.
         turn: The name of the run's turn, which its checkpoints get as metadata.
+        turn_no: That turn's number in its conversation.
         checkpoint_id: The checkpoint that the run starts from; empty for a new thread.
         continues: Whether an earlier run of the same turn has written that checkpoint.
     """
 
     thread: str
     turn: str
+    turn_no: int
     checkpoint_id: str
     continues: bool
+
+
+class _TurnLineage(FrozenModel):
+    """The turns on which a checkpoint builds: all up to ``turn_no``, except those that were rolled back or edited away.
+
+    If turn 5 starts from the checkpoint of turn 2, ``skipped`` gains the pair ``(2, 5)``, which stands for 3 and 4.
+    """
+
+    turn_no: int = 0
+    skipped: tuple[tuple[int, int], ...] = ()
+
+    @classmethod
+    def of(cls, saved: CheckpointTuple) -> Self:
+        return cls.model_validate_json(saved.metadata.get(_LINEAGE, "{}"))
+
+    def continued_by(self, turn_no: int) -> "_TurnLineage":
+        gaps = [(self.turn_no, turn_no)] if turn_no > self.turn_no + 1 else []
+        return _TurnLineage(turn_no=turn_no, skipped=(*self.skipped, *gaps))
+
+    def includes(self, saved: CheckpointTuple) -> bool:
+        turn_no = self.of(saved).turn_no
+        return not any(before < turn_no < after for before, after in self.skipped)
 
 
 class TurnCheckpointer(ThreadedCheckpointer):
@@ -310,6 +337,7 @@ class TurnCheckpointer(ThreadedCheckpointer):
         self.head = start.checkpoint_id
         self._store = store
         self._start = start
+        self._lineage = _TurnLineage().continued_by(start.turn_no)
         self._barrier = barrier
         self._transcripts = TranscriptChannelConverter()
         self._written_namespaces: set[str] = set()
@@ -326,7 +354,16 @@ class TurnCheckpointer(ThreadedCheckpointer):
             self._known_rows[self.head] = row
             # A turn has ended with this checkpoint, so no task has written anything after it.
             self._preloaded = load_checkpoint(self.serde, row, writes=[])
+        if self._preloaded is not None:
+            self._lineage = _TurnLineage.of(self._preloaded).continued_by(self._start.turn_no)
         return self._preloaded
+
+    def has_outside_writer(self) -> bool:
+        """Whether the thread's newest checkpoint is not from a turn, as after ``update_state``. This call blocks."""
+        if isinstance(self._store, SqlCheckpointer):
+            return False
+        newest = self._store.get_tuple({"configurable": {"thread_id": self._start.thread, "checkpoint_ns": ""}})
+        return newest is not None and _DECISIONS not in newest.metadata
 
     def head_row(self) -> SerializedRow | None:
         """The run's last checkpoint, serialized. This call blocks."""
@@ -359,8 +396,10 @@ class TurnCheckpointer(ThreadedCheckpointer):
             saved = self._read_head()
         elif self._is_new_task(namespace):
             saved = None
-        else:
+        elif namespace.startswith(NAMESPACE_PREFIX):
             saved = self._read(config)
+        else:
+            saved = self._read_within_lineage(config)
         # Also without a checkpoint, a read shows that this namespace will be stored, so that its tools have to wait.
         self._barrier.has_read(namespace, saved.checkpoint["id"] if saved else "")
         return saved
@@ -368,6 +407,15 @@ class TurnCheckpointer(ThreadedCheckpointer):
     def _is_new_task(self, namespace: str) -> bool:
         """Whether a namespace belongs to a task that has no checkpoint yet. Each turn's tasks have new ids."""
         return ":" in namespace and not self._start.continues and namespace not in self._written_namespaces
+
+    def _read_within_lineage(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Read a subgraph's checkpoint. With ``checkpointer=True``, its newest may have a booking that was undone."""
+        saved = self._read(config)
+        while saved is not None and not self._lineage.includes(saved):
+            with self._barrier.lost_in_outage():
+                older = list(self._store.list(config, before=saved.config, limit=1))
+            saved = older[0] if older else None
+        return saved
 
     def _read_head(self) -> CheckpointTuple | None:
         if not self.head:
@@ -394,7 +442,7 @@ class TurnCheckpointer(ThreadedCheckpointer):
 
             self._written_namespaces.add(namespace)
             plain = self._transcripts.flatten(checkpoint)
-            saved = self._store.put(config, plain, self._with_decisions(metadata), new_versions)
+            saved = self._store.put(config, plain, self._with_own_metadata(metadata), new_versions)
 
             is_outermost_graph = not namespace
             if is_outermost_graph:
@@ -425,8 +473,12 @@ class TurnCheckpointer(ThreadedCheckpointer):
     def get_next_version(self, current: Any, channel: None) -> Any:
         return self._store.get_next_version(current, channel)
 
-    def _with_decisions(self, metadata: CheckpointMetadata) -> CheckpointMetadata:
-        return cast("CheckpointMetadata", {**metadata, _DECISIONS: self._barrier.decisions.dump()})
+    def _with_own_metadata(self, metadata: CheckpointMetadata) -> CheckpointMetadata:
+        own = {
+            _DECISIONS: self._barrier.decisions.dump(),
+            _LINEAGE: self._lineage.model_dump_json(exclude_defaults=True),
+        }
+        return cast("CheckpointMetadata", {**metadata, **own})
 
     def _read(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Read a checkpoint. If an earlier run of this turn wrote it, take over that run's unsent model decisions."""
@@ -498,7 +550,7 @@ class BufferedTurnCheckpointer(TurnCheckpointer):
             return await super().aput(config, checkpoint, metadata, new_versions)
         with self._barrier.writing(namespace, checkpoint["id"]), self._barrier.lost_in_outage():
             plain = self._transcripts.flatten(checkpoint)
-            row = self._sql.serialize_checkpoint(config, plain, self._with_decisions(metadata))
+            row = self._sql.serialize_checkpoint(config, plain, self._with_own_metadata(metadata))
             with self._buffering(namespace) as buffer:
                 if not metadata.get("counters_since_delta_snapshot"):
                     buffer.drop_before(row)

@@ -50,7 +50,7 @@ from countermand.agents.chat.serving.graph_state import ChatGraph, added_message
 from countermand.agents.chat.serving.interrupts import resume_command, waits_at_breakpoint, waits_of
 from countermand.agents.chat.serving.stream_reader import GraphStreamReader
 from countermand.agents.chat.session_state import turn_id_of
-from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
+from countermand.agents.chat.store import CHANGED_OUTSIDE, EXPIRED, TEXT, ConversationStore
 from countermand.agents.chat.transcript import user_message, with_files
 from countermand.agents.chat.turn_io import ThreadState
 from countermand.agents.chat.workflows.graph_turn import GraphTurn, transaction_of
@@ -269,6 +269,9 @@ class _ServedGraphRun:
 
     async def _graph_input(self, checkpointer: TurnCheckpointer) -> object:
         """Return the user's message, or the resume values for the graph's interrupts, or None to simply continue."""
+        if not self._served.continues and await asyncio.to_thread(checkpointer.has_outside_writer):
+            # The turn would ignore that state, such as a corrected address, and then supersede it.
+            raise ApplicationError(CHANGED_OUTSIDE, non_retryable=True)
         if not checkpointer.head:
             return await self._first_input(())
         start = await asyncio.to_thread(checkpointer.preload, await self._cached_checkpoint())
@@ -312,7 +315,7 @@ class _ServedGraphRun:
         return await cache.for_tenant(self._tenant).checkpoint(self._thread, digest)
 
     def _checkpointer_at(self, checkpoint_id: str) -> TurnCheckpointer:
-        start = RunStartPoint(self._thread, self._given.name, checkpoint_id, self._served.continues)
+        start = RunStartPoint(self._thread, self._given.name, self._turn.turn, checkpoint_id, self._served.continues)
         store = self._store
         # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
         if not isinstance(store, SqlCheckpointer) or self._runner.has_breakpoints:

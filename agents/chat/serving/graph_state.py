@@ -140,7 +140,7 @@ def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
         fits = _size([shown, value]) <= _VALUES_BYTES
         # A violation is what a payload can't hold, such as too deep a nesting.
         if fits and not violation(value):
-            shown[key] = masked_json(value)
+            shown[key] = masked_json(value, key)
     return shown
 
 
@@ -155,7 +155,7 @@ def as_chat_graph(graph: Any) -> ChatGraph:  # noqa: ANN401 - LangGraph's graphs
     """Return a compiled ``StateGraph`` unchanged, or wrap an entrypoint as the only node of a new graph.
 
     Raises:
-        CountermandError: The entrypoint does not take a text or messages.
+        CountermandError: The entrypoint does not take a text or messages, or takes ``previous``.
     """
     if hasattr(graph, "builder"):
         return graph
@@ -188,7 +188,12 @@ def _input_for(graph: Any) -> Callable[[MessagesState], object]:  # noqa: ANN401
     # An entrypoint is a graph whose only node runs the decorated function.
     node = next(iter(graph.nodes.values())).bound
     function = node.func or node.afunc
-    parameter = next(iter(inspect.signature(function).parameters))
+    parameter, *injected = inspect.signature(function).parameters
+    if "previous" in injected:
+        raise CountermandError(
+            "a served entrypoint does not get 'previous': take the conversation as list[AnyMessage], or serve a "
+            "StateGraph"
+        )
     hint = get_type_hints(function).get(parameter)
     kind = get_origin(hint) or hint
 

@@ -45,7 +45,7 @@ from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.reports import SagaReport, is_unresolved
+from countermand.saga.model.reports import SagaReport, SagaState, is_unresolved, was_revoked
 from countermand.saga.model.serialization import violation
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.toolset import served_tools
@@ -281,6 +281,9 @@ class ChatSession:
         )
         self._context = await _execute(ADD_SETTLEMENT, late, result_type=ContextRef | None)
 
+        has_finished_rollback = report.id in self._unresolved_sagas and report.state is SagaState.COMPENSATED
+        if has_finished_rollback and not was_revoked(report):
+            self._rolled_back.update(turn for turn in self._kept_turns if turn_id_of(self._id, turn) == report.id)
         if is_unresolved(report):
             self._unresolved_sagas.add(report.id)
         else:
@@ -298,7 +301,7 @@ class ChatSession:
 
     @workflow.query(name="countermand.facts")
     def facts(self) -> SessionFacts:
-        """The facts that tools and MCP clients stored."""
+        """The facts that MCP clients stored."""
         kept = tuple(self._facts.values())
         return SessionFacts(
             tenant=self._start.tenant,

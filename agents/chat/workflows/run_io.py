@@ -6,7 +6,7 @@ from typing import Self
 from pydantic import Field
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
 
-from countermand.agents.chat.store import EXPIRED
+from countermand.agents.chat.store import CHANGED_OUTSIDE, EXPIRED
 from countermand.agents.chat.turn_io import ThreadState, TurnInput
 from countermand.agents.messages import Message
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
@@ -124,8 +124,8 @@ class RunFailure(FrozenModel):
 
     @property
     def explanation(self) -> str:
-        """Why the graph could not be run. Customers see only the reason they can act on: an expired conversation."""
-        if self.message == EXPIRED:
-            return EXPIRED
+        """Why the graph could not be run. Customers see only the reasons that they can act on."""
+        if self.message in {EXPIRED, CHANGED_OUTSIDE}:
+            return self.message
         error = ApplicationError(self.message, type=self.error_type)
         return for_developer("the graph could not be run", as_one_line(str(error)))

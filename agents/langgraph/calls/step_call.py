@@ -54,6 +54,7 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolRefused,
 )
+from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool_descriptor import describe
@@ -268,7 +269,9 @@ class StepCall:
         if self._outer:
             return results.of_inner_call(self._invocation, attempt, reply)
         if reply.result is None:
-            return results.refusal(self._invocation, attempt, reply.error, warning=self._warning())
+            # A hand-written tool node passes the error's text on to its model.
+            reason = without_detail(reply.error) if self._by_model else reply.error
+            return results.refusal(self._invocation, attempt, reason, warning=self._warning())
         if attempt.returned:
             # The code has run in this process, so the caller gets the original object, and not a copy from its record.
             return attempt.returned[0]

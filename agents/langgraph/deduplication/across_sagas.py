@@ -203,6 +203,11 @@ def rest_of(saga_id: str) -> str:
     return f"{saga_id}-rest"
 
 
+def first_part_of(saga_id: str) -> str:
+    """The inverse of ``rest_of``. Any other id is returned as it is."""
+    return saga_id.removesuffix(rest_of("")) if saga_id.startswith((RUN, REQUEST)) else saga_id
+
+
 def continuation_of(saga_id: str) -> str:
     """The id of the saga that continues the run of a kept one.
 

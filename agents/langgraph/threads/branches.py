@@ -46,6 +46,7 @@ from countermand.agents.langgraph.transaction.transaction import Transaction, Tr
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
     LASTING,
@@ -60,7 +61,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import ANONYMOUS, EffectKind, Principal
 from countermand.saga.policy.limits import SessionPolicyState, StepExpense
 from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import revocable, tools_for
+from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
 from countermand.saga.revocation.client import revoke
 from countermand.tools.registry import HOW_TO_REGISTER
 
@@ -219,7 +220,7 @@ class ForkHandler:
             begins another saga, where it would otherwise raise ``SagaRolledBack``.
         undone: The sagas that the fork has rolled back or revoked.
         notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
-        tools: The tools of the irreversible calls that remain although the fork undoes.
+        tools: The tools of the calls that remain although the fork undoes.
     """
 
     transaction: Transaction
@@ -352,10 +353,13 @@ class ForkHandler:
             )
             if ended is not None:
                 report = ended.report
-        should_revoke = self.undoes and report.state in LASTING and lost == "all"
-        if should_revoke and await revocable(client, report.id):
+        if self.undoes and report.state in LASTING and lost == "all":
             actor = f"customer:{self.principal.user or 'anonymous'}"
-            return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED, scope=self.principal)
+            try:
+                return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED, scope=self.principal)
+            except NotRevocable:
+                # Say its order has shipped. Newer sagas may be revoked by now, so the fork continues, with a notice.
+                self.tools.update(step.tool for step, _ in await _in_effect(client, report.id))
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
@@ -539,5 +543,6 @@ def _needs_notice(report: SagaReport, finished: TransactionFinished) -> bool:
 async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, EffectKind]]:
     """Read the steps of a saga whose effects remain, each with its tool's kind of effect."""
     tools = await tools_for(client, saga_id)
-    steps = [(step, tools.named(step.tool).effect) for step in await all_steps(client, saga_id)]
+    calls = [step for step in await all_steps(client, saga_id) if step.tool != RESERVE_LIMIT]
+    steps = [(step, tools.named(step.tool).effect) for step in calls]
     return [(step, effect) for step, effect in steps if effect is not EffectKind.READ and step.in_effect]

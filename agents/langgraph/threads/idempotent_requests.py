@@ -10,7 +10,7 @@ A client that gets no reply sends its request again. The ``idempotency_key`` in 
 A resume value can be delivered twice, too. The duplicate must not resume the next interrupt.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, NamedTuple, cast
@@ -283,7 +283,8 @@ def _without_ids(value: object, name: object = None) -> object:
         case _ if is_dataclass(value):
             return _without_ids({field.name: getattr(value, field.name) for field in fields(value)})
         case _:
-            return value
+            # pydantic would read an uploaded file to its end, and leave nothing for the graph.
+            return type(value).__name__ if isinstance(value, Iterator) else value
 
 
 def _sorted(value: JsonValue) -> object:

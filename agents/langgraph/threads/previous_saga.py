@@ -247,7 +247,9 @@ async def _resume_ended(
     if report.state in LASTING and not _has_dropped_calls(progress):
         transaction.earlier.inherit(ended.session)
         origin = origin.with_saga_ref(committed=without_repeats(*saga_ref.committed, saga_ref.saga))
-        return await _reuse_calls(transaction, origin, progress, ended, is_kept=report.state is SagaState.KEPT)
+        # A saga that an operator has accepted is like a kept one: its calls stay, and its run has not finished.
+        is_kept = ended.report.state is not SagaState.COMMITTED
+        return await _reuse_calls(transaction, origin, progress, ended, is_kept=is_kept)
 
     if can_go_forward(report) and _can_be_finished(progress):
         return await _go_forward(transaction, origin, progress, ended)

@@ -55,7 +55,12 @@ from countermand.agents.langgraph.internals import (
     missing_nodes,
     pending_interrupts,
 )
-from countermand.agents.langgraph.transaction.rollback_notices import last_turn, notice_messages, unanswered_calls
+from countermand.agents.langgraph.transaction.rollback_notices import (
+    in_form_of,
+    last_turn,
+    notice_messages,
+    unanswered_calls,
+)
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, Overloaded
 from countermand.saga.model.reports import SagaReport
@@ -439,7 +444,8 @@ class GraphThread:
         """
         if "messages" not in self.graph.channels:
             return True
-        added = notice_messages(await self.messages(caller), report, notice)
+        messages = await self.messages(caller)
+        added = in_form_of(messages, notice_messages(messages, report, notice))
         if added:
             await self.append(added, caller, {"run_id": run_id or report.id})
         return bool(added)
@@ -517,9 +523,10 @@ class GraphThread:
             return []
         messages = await self.messages(caller)
         known_ids = {getattr(message, "id", None) for message in messages}
-        added: list[BaseMessage] = []
+        missing: list[BaseMessage] = []
         for report, notice in notices:
-            added += [message for message in notice_messages([], report, notice) if message.id not in known_ids]
+            missing += [message for message in notice_messages([], report, notice) if message.id not in known_ids]
+        added = in_form_of(messages, missing)
         if not added:
             return []
 

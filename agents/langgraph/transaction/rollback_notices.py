@@ -14,7 +14,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 
-from countermand.agents.langgraph.deduplication.across_sagas import rest_of
+from countermand.agents.langgraph.deduplication.across_sagas import first_part_of, report_of_run, rest_of
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.saga.history.runs import all_steps
@@ -23,7 +23,7 @@ from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches
+from countermand.saga.model.reports import LASTING, SagaReport, SagaState, keeps_calls, only_watches
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
@@ -59,6 +59,10 @@ class OutcomeTexts(NamedTuple):
 
 async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
     """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
+    first_id = first_part_of(report.id)
+    if first_id != report.id and report.state not in LASTING:
+        # Only the rest of a run was undone. Its calls up to the pivot remain.
+        report = await report_of_run(await transaction.engine.client(), first_id)
     principal = transaction.saga_client.start.principal
     request = NoticeRequest(report=report, principal=principal, thread_id=transaction.threads.first_id, earlier=earlier)
     # A run without a step may never have connected.
@@ -141,3 +145,12 @@ def notice_messages(messages: Sequence[object], report: SagaReport, notice: str)
         for call_id, name in unanswered_calls(messages).items()
     ]
     return [*answers, last]
+
+
+def in_form_of(messages: Sequence[object], notices: Sequence[BaseMessage]) -> Sequence[object]:
+    """Convert notices to plain dicts if a conversation has only those, as when its nodes call a provider's SDK."""
+    if set(map(type, messages)) != {dict}:
+        return notices
+    converted = [{"role": "assistant", "content": notice.text} for notice in notices]
+    # A provider may reject an id, so only its text shows that the conversation ends with a notice already.
+    return [notice for notice in converted if notice != messages[-1]]

@@ -32,7 +32,7 @@ def test_a_call_in_doubt_is_uncertain_and_the_developer_learns_why(sagas: Counte
     text, error = fails(sagas.wrap(desk.agent("book:seat", "book:lost")))
 
     assert text == (
-        "Your request was not completed (a step failed). Cancelled: book (seat). "
+        "Your request was not completed (a step failed). Undone: book (seat). "
         "May or may not be in effect: book (lost). A member of our team needs to look into this."
     )
     assert ("book(what='lost'): book is in doubt" in error.__notes__[-1], desk.booked) == (True, [])
@@ -67,8 +67,8 @@ def test_effects_are_told_apart_without_code_urls_or_undeclared_tools(sagas: Cou
     text, error = fails(sagas.wrap(create_agent(model, [write_note, book_hotel, book_tour])))
 
     assert text == (
-        "Your request was not completed. Cancelled: 2 nights in Rome; book tour (A, B, C, D, seats 1); "
-        "book tour (A, B, C, D, seats 2). Other changes, if there were any, were not cancelled."
+        "Your request was not completed. Undone: 2 nights in Rome; book tour (A, B, C, D, seats 1); "
+        "book tour (A, B, C, D, seats 2). Other changes, if there were any, were not undone."
     )
     assert (undone, "write_note" in error.__notes__[-1]) == (["tour 2", "tour 1", "Rome 2"], True)
 
@@ -120,5 +120,5 @@ def test_a_function_without_a_text_loses_no_notice(
 ) -> None:
     text, _ = fails(sagas.wrap(desk.agent("book:seat", "book:car"), notice=lambda notice: texts[notice.event]))
 
-    assert text.endswith("(book: no cars left). Cancelled: book (seat). Nothing remains in effect.")
+    assert text.endswith("(book: no cars left). Undone: book (seat). Nothing remains in effect.")
     assert ("the default is used" in caplog.text, desk.booked) == (True, [])

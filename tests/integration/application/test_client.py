@@ -79,7 +79,7 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
 
     assert LENT == []
     # The operator's reason is for the audit log. A model could repeat it to the customer.
-    assert "was withdrawn. Cancelled: lend title" in run()[1]
+    assert "was withdrawn. Undone: lend title" in run()[1]
     *_, before_the_call, _ = graph.get_state_history(THREAD)
     with pytest.raises(SagaRolledBack, match="lent twice"), sagas.transaction():
         graph.invoke(None, before_the_call.config)
@@ -115,13 +115,13 @@ async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Counte
         try:
             assert await asyncio.to_thread(begun.wait, DEADLINE)
             await until(lambda: revoked_among(temporal_local, [report.id]))
-            assert "Not cancelled yet: lend far away (Dune)" in await before_the_next_message()
+            assert "Not undone yet: lend far away (Dune)" in await before_the_next_message()
             assert LENT == ["Dune"]
         finally:
             may_end.set()
             await revoking
 
-        assert "Cancelled: lend far away (Dune). Reference" in await before_the_next_message()
+        assert "Undone: lend far away (Dune). Reference" in await before_the_next_message()
         assert LENT == []
 
 
@@ -131,7 +131,7 @@ def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Counte
     sagas.revoke(chat.say("Dune").saga.id, by="grace", reason="lent twice")
 
     assert LENT == []
-    assert "was withdrawn. Cancelled: lend title" in chat.say("Do I have it?").text
+    assert "was withdrawn. Undone: lend title" in chat.say("Do I have it?").text
 
 
 async def test_a_janitor_without_its_tools_recovers_a_terminated_run(

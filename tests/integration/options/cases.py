@@ -350,6 +350,13 @@ _DECORATORS = [
     of_restorable(
         "restorable.sets", lambda call: {"what": call.args["what"]}, "tool:both, hold:refused", restores(note="new")
     ),
+    of_restorable(
+        "restorable.result",
+        provider.result,
+        "tool:lost",
+        lambda trial: trial.account.probes > 0 and not trial.error,
+        given={"restorable.sets": lambda call: {"what": call.args["what"]}},
+    ),
     of_restorable("restorable.version", "etag", "tool:a, hold:refused", lambda trial: trial.account.versions == ["1"]),
 ]
 

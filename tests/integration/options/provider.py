@@ -137,6 +137,11 @@ def read(call: Call) -> dict[str, str] | None:
     return _account_of(call).row
 
 
+def result(call: Call) -> Receipt:
+    _account_of(call).probes += 1
+    return Receipt(code=CODE, price=PRICE)
+
+
 def write(call: Call) -> None:
     account = _account_of(call)
     account.versions.append(call.version)

@@ -35,4 +35,4 @@ async def test_an_example_is_rolled_back(
     assert bookings == ["flight-Oslo cancelled", "hotel-Oslo cancelled"]
     if name == "deep_agent":
         state = example["agent"].get_state({"configurable": {"thread_id": "1"}})
-        assert "Cancelled: book (flight); book (hotel)" in state.values["messages"][-1].text
+        assert "Undone: book (flight); book (hotel)" in state.values["messages"][-1].text

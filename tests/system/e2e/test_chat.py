@@ -322,7 +322,7 @@ async def test_the_demos_rollback_is_told_in_a_customers_words(
 ) -> None:
     ran = await commands.run("chat", "--yes", "-m", f"/fault {fault}", "-m", ORDER)
 
-    assert f"Cancelled: 1 x medium environment; hold on your card; servers{'; load balancer' * balancers}." in ran.out
+    assert f"Undone: 1 x medium environment; hold on your card; servers{'; load balancer' * balancers}." in ran.out
     assert "waits for its provider" not in ran.err
     assert await embedded_world.active_effects() == []
 

@@ -103,4 +103,4 @@ async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, de
 
     context = str(await settled_context(chat.client, chat.session))
     assert desk.booked == ["Paris"]
-    assert ("book:flight" in context, "book:Rome" in context, "Cancelled: book" in context) == (True, False, True)
+    assert ("book:flight" in context, "book:Rome" in context, "Undone: book" in context) == (True, False, True)

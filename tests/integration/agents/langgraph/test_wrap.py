@@ -64,7 +64,7 @@ def test_a_rollback_is_announced_to_the_model_and_carries_the_state(sagas: Count
     *_, refusal, answer, notice = raised.value.state["messages"]
     assert "will be undone: book(what='seat')" in refusal.text
     assert (answer.text, desk.booked) == ("Done.", [])
-    assert "Cancelled: book (seat)" in notice.text
+    assert "Undone: book (seat)" in notice.text
     assert {CountermandError, RuntimeError} <= {*type(raised.value).__mro__}
 
 

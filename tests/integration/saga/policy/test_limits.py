@@ -285,6 +285,6 @@ def test_a_customer_reads_of_purchases_and_not_of_their_reservations(sagas: Coun
         # The revocation has released the day's only purchase all the same.
         shop.wrap(desk.agent("book:pad"), **options).invoke(GO)
 
-    assert "Cancelled: book (pen). " in notice
+    assert "Undone: book (pen). " in notice
     assert [(saga.summary, [step.title for step in saga.steps]) for saga in preview.sagas] == [("Book: ink", ["Book"])]
     assert desk.booked == ["pad"]

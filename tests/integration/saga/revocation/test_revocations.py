@@ -385,7 +385,7 @@ def test_turns_of_a_thread_are_chosen_and_the_thread_learns_of_it(team: Team) ->
     team.confirm(team.preview(thread="ours", last=True))
 
     assert team.desk.booked == ["room", "seat", "table"]
-    assert any("Cancelled: book (taxi)" in message.text for message in say("ours")["messages"])
+    assert any("Undone: book (taxi)" in message.text for message in say("ours")["messages"])
     with pytest.raises(NotRevocable, match="no committed saga"):
         team.sagas.preview_revoke(Selection(thread="ours", user="mallory"), by="mallory")
 

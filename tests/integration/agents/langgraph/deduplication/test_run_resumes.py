@@ -146,7 +146,7 @@ def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, de
 
     assert desk.booked == ["bike"]
     assert [message.type for message in messages[3:8]] == ["ai", "tool", "tool", "ai", "human"]
-    assert "Cancelled: book" in messages[6].text
+    assert "Undone: book" in messages[6].text
 
 
 async def test_two_resumes_at_once_book_once(sagas: Countermand, desk: Desk) -> None:
@@ -182,7 +182,7 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
         with pytest.raises(SagaRolledBack):
             await agent.ainvoke(YES, THREAD)
 
-    assert "Cancelled: book" in agent.get_state(THREAD).values["messages"][-1].text
+    assert "Undone: book" in agent.get_state(THREAD).values["messages"][-1].text
 
 
 def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effect(sagas: Countermand) -> None:

@@ -153,7 +153,7 @@ def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
 
     for report in (raised.value.report, sagas.report(raised.value.report.id)):
         assert [step.outcome for step in report.steps] == ["done", "refused"]
-    assert "Cancelled: book (flight)." in raised.value.state["messages"][-1].text
+    assert "Undone: book (flight)." in raised.value.state["messages"][-1].text
 
 
 def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(

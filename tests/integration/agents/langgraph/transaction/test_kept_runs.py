@@ -121,7 +121,7 @@ def test_an_abort_after_a_resume_does_not_claim_that_nothing_remains(
         agent.invoke(None, THREAD)
 
     assert (raised.value.report.state, desk.booked) == ("partly_compensated", ["seat"])
-    assert "were not cancelled" in agent.get_state(THREAD).values["messages"][-1].text
+    assert "were not undone" in agent.get_state(THREAD).values["messages"][-1].text
 
 
 def resumable(desk: Desk, *later: Any, tools: Sequence[Any] = ()) -> Any:

@@ -58,7 +58,7 @@ async def test_a_refusal_that_stands_rolls_back_and_the_thread_says_so(sagas: Co
 
     state = agent.get_state(THREAD)
     assert (raised.value.report.state, desk.cancelled, state.next) == (SagaState.COMPENSATED, [1, 0], ())
-    assert "Cancelled: book (seat); book (room)." in state.values["messages"][-1].text
+    assert "Undone: book (seat); book (room)." in state.values["messages"][-1].text
 
 
 def test_the_agent_may_decide_about_a_refusal(sagas: Countermand, desk: Desk) -> None:
