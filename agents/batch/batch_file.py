@@ -484,15 +484,14 @@ class _BatchFileParser:
         if user is not None and not re.fullmatch(ID_PATTERN, user):
             self._refuse(number, "user", f"use 1 to 64 letters, digits, dots, underscores or dashes, not {user!r}")
             return
-        # Masked before the id is made from it: the digest of a card number is as sensitive as the number.
-        text = masked(fields.text)
+        text = fields.text
         configurable = {key: _value_of(each, values) for key, each in templates.configurable.items()}
         context = {field: _value_of(each, values) for field, each in templates.context.items()}
-        for name, value in (*configurable.items(), *context.items()):
-            # Code acts on these values, so masking one would silently give it another.
+        for name, value in (("text", text), *configurable.items(), *context.items()):
+            # An order number can look like a card number. If it were masked, a tool would act on the placeholder.
             if masked(str(value)) != str(value):
                 self._refuse(
-                    number, name, "it looks like a card number or a key, which is never stored: pass a reference"
+                    number, name, "it seems to have a card number or a key, which is never stored: pass a reference"
                 )
                 return
 

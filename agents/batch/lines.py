@@ -10,7 +10,7 @@ from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Pr
 
 
 class BatchLine(FrozenModel):
-    """One line of a batch, checked and masked.
+    """One valid line of a batch.
 
     Attributes:
         number: Its number in the file, from 1.

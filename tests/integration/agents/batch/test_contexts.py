@@ -66,7 +66,8 @@ def test_values_get_the_types_of_their_fields(sagas: Countermand, desk: Desk, sc
     ("schema", "templates", "last", "error"),
     [
         (AsTypedDict, TEMPLATES, {"entitled": "perhaps"}, "lines:3: context: may_book is 'perhaps'"),
-        (AsDataclass, TEMPLATES, {"account": 4242424242424242}, "lines:3: id: it looks like a card number"),
+        (AsDataclass, TEMPLATES, {"account": 4242424242424242}, "lines:3: id: it seems to have a card number"),
+        (AsDataclass, TEMPLATES, {"text": "block IMEI 490154203237518"}, "lines:3: text: it seems to have a card"),
         (AsModel, TEMPLATES, {"account": "too long"}, "lines:3: context: AsModel: account"),
         (AsDataclass, {"may_book": "{entitled}"}, {}, "lines:1: context: .*missing .*'account'"),
     ],

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from countermand.agents.batch.batch_file import MAX_LINES, BatchInvalid, ParsedBatchFile, read_batch
 
-CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
+CARD = "4242 4242 4242 4242"
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
 
 
@@ -41,11 +41,6 @@ def test_a_line_without_an_id_gets_one_from_its_text() -> None:
     assert first.text == second.text == "two small environments, please"
     assert (second.id, second.number) == (f"{first.id}.2", 4)
     assert read(wanted).lines[0].id == first.id
-
-
-def test_an_id_reveals_no_card_number() -> None:
-    lines = [read(json.dumps({"text": f"an order, card {card}"})).lines[0] for card in CARDS]
-    assert lines[0].id == lines[1].id
 
 
 def test_a_line_without_an_id_does_not_collide_with_a_numeric_id() -> None:
@@ -263,7 +258,8 @@ def test_a_file_with_too_many_errors_is_refused_as_a_whole() -> None:
         read("1\n" * (MAX_LINES + 1))
 
 
-def test_an_error_does_not_repeat_a_card_number() -> None:
-    (bad,) = read(line(max_attempts=CARDS[0])).bad
+@pytest.mark.parametrize("field", ["text", "max_attempts"])
+def test_an_error_does_not_repeat_a_card_number(field: str) -> None:
+    (bad,) = read(line(**{field: CARD})).bad
 
-    assert CARDS[0] not in bad.reason
+    assert CARD not in bad.reason
