@@ -93,17 +93,18 @@ def check_batch_id(batch_id: str) -> None:
 
 
 async def batch_of_request(
-    client: Client, key: str, lines: Sequence[BatchLine], *, application: str, principal: Principal
+    client: Client, key: str, lines: Sequence[BatchLine], *, application: str, graph: str, principal: Principal
 ) -> str:
     """Return the batch id for an idempotency key. Unlike a named batch, such a batch can't be corrected.
 
     Raises:
-        IdempotencyError: The key was used for other lines.
+        IdempotencyError: The key was used for other lines, or for another graph.
     """
     request = digest([application, principal.tenant, principal.user, check_key(key)])
     batch_id = f"batch-{request[-32:]}"
     with suppress(BatchNotFound):
-        if not is_same_file((await load_batch(client, batch_id, ALL)).items, lines):
+        batch = await load_batch(client, batch_id, ALL)
+        if batch.state.settings.graph.name != graph or not is_same_file(batch.items, lines):
             raise IdempotencyError(key)
     return batch_id
 

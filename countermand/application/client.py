@@ -541,7 +541,7 @@ class Countermand:
         queue = batches.queue_of_batches(self.task_queue)
         with unreachable_means(f"The batch may go on: to follow it, repeat this call with idempotency_key={key!r}"):
             batch_id = await batches.batch_of_request(
-                client, key, checked, application=self.task_queue, principal=principal
+                client, key, checked, application=self.task_queue, graph=graph.name, principal=principal
             )
             await batches.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
             return await wait_for_results(client, batch_id, checked)

@@ -120,7 +120,12 @@ async def _batch_id(call: RequestContext, upload: BatchUpload, batch: ParsedBatc
     if key := key_of(call):
         chat = call.site.template
         return await batches.batch_of_request(
-            chat.client, key, batch.lines, application=chat.task_queue, principal=call.user.principal
+            chat.client,
+            key,
+            batch.lines,
+            application=chat.task_queue,
+            graph=chat.graph.name,
+            principal=call.user.principal,
         )
     # The stem is for readers, and the digest keeps tenants apart. Together they fit an id of 64 characters.
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", PurePath(upload.name).stem)[:39]

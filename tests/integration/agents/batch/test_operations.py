@@ -18,6 +18,7 @@ from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import read_failures, read_report
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.errors import IdempotencyError
 from countermand.saga.policy.approvals import (
     NotApprovable,
     decide_approval,
@@ -27,7 +28,7 @@ from countermand.saga.policy.approvals import (
 )
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
-from tests.support.own_graphs import simulated_settings
+from tests.support.own_graphs import Desk, chain, simulated_settings
 
 
 @pytest.fixture
@@ -193,3 +194,18 @@ async def test_a_renamed_file_is_compared_with_the_lines_that_have_run_or_still_
 
     await shop.revoke_all()
     assert await duplicates() == []
+
+
+def test_a_key_is_refused_for_another_graph(sagas: Countermand, desk: Desk) -> None:
+    def bill(_state: MessagesState) -> None:
+        desk.book("bill")
+
+    def ship(_state: MessagesState) -> None:
+        desk.book("shipment")
+
+    key = uuid.uuid4().hex
+    sagas.run_batch(["order 1"], graph=sagas.serve(chain(bill), name="bill"), idempotency_key=key)
+
+    with pytest.raises(IdempotencyError):
+        sagas.run_batch(["order 1"], graph=sagas.serve(chain(ship), name="ship"), idempotency_key=key)
+    assert desk.made == ["bill"]
