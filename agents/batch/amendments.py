@@ -15,7 +15,7 @@ A line counts as executed if its effects may remain::
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import PurePath
 
 from sqlalchemy import Connection
@@ -30,8 +30,6 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.records import jobs
 from countermand.saga.records.store import records_of
-
-_OTHER_OPTIONS = "has run with another user or configuration: pass the same options as before"
 
 _MAX_LISTED = 5
 
@@ -88,7 +86,7 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
     ]
 
     lines = {line.id: line for line in file}
-    refused = [*_added_with_other_options(before, new_lines)]
+    refused: list[InvalidBatchLine] = []
     amended: list[BatchItem] = []
     for item in await with_lost_attempts(batch.client, batch_id, [*before, *added]):
         line = lines.get(item.line.id)
@@ -100,6 +98,7 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
             amended.append(_with_line(item, line))
     if refused:
         raise LinesAlreadyExecuted(tuple(refused))
+    _check_lines_are_new(new_lines, amended)
     return amended
 
 
@@ -115,12 +114,20 @@ def _with_line(item: BatchItem, line: BatchLine) -> BatchItem:
     return amended.requeued() if is_corrected else amended
 
 
-def _added_with_other_options(before: Sequence[BatchItem], added: Sequence[BatchLine]) -> Iterator[InvalidBatchLine]:
-    """Find lines that only look new, because an option was forgotten: a default id includes a line's user."""
-    executed = {item.line.text: item.line for item in before if item.may_have_effect}
-    for line in added:
-        if line.text in executed and executed[line.text].configured != line.configured:
-            yield InvalidBatchLine(number=line.number, field="id", reason=f"this line {_OTHER_OPTIONS}")
+def _check_lines_are_new(added: Sequence[BatchLine], items: Sequence[BatchItem]) -> None:
+    """Raise ``LinesAlreadyExecuted`` if an added line may be an executed one under another id.
+
+    Say a file has no ids, and its prompt is reworded. Each line then looks as if it was removed, and another added.
+    """
+    missing = [item for item in items if item.is_omitted and item.may_have_effect]
+    if not added or not missing:
+        return
+    if any(line.has_default_id for line in (*added, *(item.line for item in missing))):
+        reason = (
+            f"without ids, this may repeat the former line {missing[0].line.number}, which has run: restore that line "
+            "with its prompt and options, or run only the remaining lines as another batch"
+        )
+        raise LinesAlreadyExecuted((InvalidBatchLine(number=added[0].number, field="id", reason=reason),))
 
 
 def _why_refused(item: BatchItem, line: BatchLine) -> str:
@@ -130,7 +137,7 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
         return f"saga {saga} is still running: wait for its end, or cancel the batch"
     if item.line.text == line.text and item.line.request != line.request:
         # The operator has probably forgotten an option, and a new id would repeat the effect.
-        return f"{line.id!r} {_OTHER_OPTIONS}"
+        return f"{line.id!r} has run with another user or configuration: pass the same options as before"
     statuses = {
         TurnOutcome.COMMITTED: "was already executed",
         TurnOutcome.KEPT: "was partly executed",

@@ -15,7 +15,6 @@ makes the text.
 
 import codecs
 import csv
-import hashlib
 import json
 import re
 from collections import Counter
@@ -28,7 +27,7 @@ from typing import Annotated, BinaryIO, NoReturn, Self, cast
 from pydantic import Field, JsonValue, StringConstraints, ValidationError
 from pydantic_core import ErrorDetails
 
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.lines import BatchLine, default_id
 from countermand.agents.chat.runtime_context import context_for, settable_fields, with_line_values
 from countermand.agents.chat.served_graph import RESERVED_KEY, ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT
@@ -502,7 +501,7 @@ class _BatchFileParser:
         self._lines.append(
             BatchLine(
                 number=number,
-                id=fields.id or _id_of(request, self._occurrences[request]),
+                id=fields.id or default_id(request, self._occurrences[request]),
                 text=text,
                 model=fields.model,
                 max_attempts=fields.max_attempts,
@@ -554,7 +553,7 @@ class _BatchFileParser:
         """Return why lines with one id can't be taken for copies of one request; empty if they can."""
         if len(same_id) == 1:
             return ""
-        # The ids that ``_id_of`` makes differ from each other, so another line has given such an id explicitly.
+        # The ids that ``default_id`` makes differ from each other, so another line has given such an id explicitly.
         if any(line.number in self._without_id for line in same_id):
             return "one of them gives no id"
         if len({line.content for line in same_id}) > 1:
@@ -588,15 +587,6 @@ def _header_mismatch(row: list[str], header: list[str]) -> str:
     if [_field_name(cell) for cell in row] == header:
         return "it repeats the header, as after joining files: remove it"
     return ""
-
-
-def _id_of(text: str, occurrence: int) -> str:
-    """Make an id for a line that gives none. It stays the same if lines with other texts are added or removed.
-
-    Two such lines with the same text are two requests. ``occurrence`` counts them from 1, and makes their ids differ.
-    """
-    text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
-    return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
 def _field_name(text: str) -> str:

@@ -2,11 +2,14 @@
 
 import hashlib
 import json
+import re
 from operator import not_
 
 from pydantic import Field
 
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal
+
+_DEFAULT_ID = re.compile(r"text-[0-9a-f]{16}(\.\d+)?")
 
 
 class BatchLine(FrozenModel):
@@ -42,9 +45,9 @@ class BatchLine(FrozenModel):
         return self.text, self.user, *sorted(self.configurable.items()), None, *sorted(self.context.items())
 
     @property
-    def configured(self) -> tuple[object, ...]:
-        """Which of its user and its configuration a line has. That depends only on the options of its command."""
-        return self.user is not None, sorted(self.configurable), sorted(self.context)
+    def has_default_id(self) -> bool:
+        """Whether its id was made from its request, and so changes with it."""
+        return _DEFAULT_ID.fullmatch(self.id) is not None
 
     @property
     def request_digest(self) -> str:
@@ -55,6 +58,15 @@ class BatchLine(FrozenModel):
     def content(self) -> tuple[object, ...]:
         """The request, and how it is run. Lines with the same id must have the same content."""
         return self.request, self.model, self.max_attempts
+
+
+def default_id(text: str, occurrence: int) -> str:
+    """Make an id for a line that gives none. It stays the same if lines with other texts are added or removed.
+
+    Two such lines with the same text are two requests. ``occurrence`` counts them from 1, and makes their ids differ.
+    """
+    text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
+    return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
 def saga_id(batch: str, line: BatchLine, attempt: int) -> str:

@@ -14,7 +14,7 @@ from langgraph.runtime import Runtime
 from countermand import Countermand, CountermandError, Policy
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import LinesAlreadyExecuted
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.lines import BatchLine, default_id
 from countermand.agents.batch.report import read_failures, read_report
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -61,8 +61,7 @@ async def test_a_revoked_line_runs_again_only_if_it_is_corrected_or_asked_for(sh
     assert shop.ordered == ["ok a", "ok better"]
 
 
-@pytest.mark.parametrize("second_id", ["a", "text-1f"], ids=["given id", "default id"])
-async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop, second_id: str) -> None:
+async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop) -> None:
     line = BatchLine(number=1, id="a", text="ok a", user="ada")
     queue = batches.queue_of_batches(shop.sagas.task_queue)
     await batches.start(await shop.client(), shop.batch, [line], BatchSettings(graph=shop.graph), task_queue=queue)
@@ -70,7 +69,32 @@ async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop
     await shop.watch()
 
     with pytest.raises(LinesAlreadyExecuted, match="another user or configuration: pass the same options"):
-        await shop.run({second_id: "ok a"})
+        await shop.run({"a": "ok a"})
+
+
+def _without_ids(*texts: str) -> dict[str, str]:
+    return {default_id(text, 1): text for text in texts}
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (_without_ids("ok a"), _without_ids("ok a, please")),
+        (_without_ids("ok a"), {"a": "ok a"}),
+        ({"a": "ok a"}, _without_ids("ok a")),
+    ],
+    ids=["reworded", "id added", "id removed"],
+)
+async def test_a_line_is_not_repeated_under_another_id(
+    shop: Shop, first: dict[str, str], second: dict[str, str]
+) -> None:
+    await shop.run(first | _without_ids("fail b"))
+
+    with pytest.raises(LinesAlreadyExecuted, match="may repeat the former line 1"):
+        await shop.run(second)
+    await shop.run(first | _without_ids("ok b"))
+
+    assert shop.ordered == ["ok a", "ok b"]
 
 
 async def test_lines_are_remembered_when_only_their_records_are_left(tmp_path: Path) -> None:
