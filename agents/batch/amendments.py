@@ -1,7 +1,6 @@
 """Amends a batch from a corrected or extended file: which lines to run, and which may already have effects.
 
-A line never changes its position in the batch, and lines that a file adds come last.
-A line counts as executed if its effects may remain::
+Lines start in the order of the latest file. A line counts as executed if its effects may remain::
 
     id    in the batch    in the new file    what happens
     a     executed        the same           it is not run again
@@ -99,7 +98,18 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
     if refused:
         raise LinesAlreadyExecuted(tuple(refused))
     _check_lines_are_new(new_lines, amended)
-    return amended
+    return _in_file_order(amended, file)
+
+
+def _in_file_order(items: Sequence[BatchItem], file: Sequence[BatchLine]) -> list[BatchItem]:
+    """Exchange the positions of a file's lines, so that they ascend. The lines that it omits keep theirs."""
+    by_id = {item.line.id: item for item in items}
+    positions = sorted(by_id[line.id].position for line in file)
+    for line, position in zip(file, positions, strict=True):
+        # For a large file, copying every item would take seconds.
+        if by_id[line.id].position != position:
+            by_id[line.id] = by_id[line.id].model_copy(update={"position": position})
+    return [*by_id.values()]
 
 
 def _with_line(item: BatchItem, line: BatchLine) -> BatchItem:

@@ -64,7 +64,7 @@ class BatchItem(FrozenModel):
 
     Attributes:
         batch: The batch's id.
-        position: Its index in the batch, from 0, which never changes.
+        position: Its index in the batch, from 0. Lines start in this order, which a corrected file may change.
         line: Its latest content.
         request: The ``request_digest`` with which it has run, or will run.
         attempt: The number of its last attempt; 0 before the first.

@@ -96,8 +96,8 @@ class StoredBatch:
 
     def changes(self, items: Iterable[BatchItem]) -> list[ItemChange]:
         """Pair the items that are new or changed with what was read."""
-        before = {item.position: item for item in self.items}
-        return [ItemChange(before.get(item.position), item) for item in items if item != before.get(item.position)]
+        before = {item.line.id: item for item in self.items}
+        return [ItemChange(before.get(item.line.id), item) for item in items if item != before.get(item.line.id)]
 
     async def next_queued(self, count: int, ended: Collection[int]) -> list[BatchItem]:
         """Read the lines that are to start next, now that those at the places ``ended`` no longer run."""

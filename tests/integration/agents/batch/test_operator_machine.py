@@ -91,7 +91,8 @@ class ExpectedBatch:
             line.state = TurnOutcome.COMPENSATED
 
     def start_lines(self) -> None:
-        for line in self.lines.values():
+        # Every file is sorted by its ids.
+        for _, line in sorted(self.lines.items()):
             if self.is_paused or len(self.texts_in("held")) >= _CONCURRENCY:
                 return
             if line.is_queued:
@@ -144,10 +145,10 @@ class OperatorMachine(RuleBasedStateMachine):
 
     @rule(edits=st.dictionaries(_NAMES, st.none() | _KINDS, max_size=2), retry=_RETRIES, limit=_LIMITS)
     def edit_and_run(self, edits: dict[str, str | None], retry: set[TurnOutcome], limit: int | None) -> None:
-        """Write or delete lines, and run the file. After a refusal, the operator takes the edits back."""
+        """Insert, rewrite or delete lines, and run the file. After a refusal, the operator takes the edits back."""
         self._edits += 1
         edited = self._file | {name: kind and f"{kind} {name} {self._edits}" for name, kind in edits.items()}
-        file = {name: text for name, text in edited.items() if text}
+        file = {name: text for name, text in sorted(edited.items()) if text}
         if not file:
             return
         if self._expected.refuses(file):

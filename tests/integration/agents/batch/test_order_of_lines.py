@@ -24,9 +24,9 @@ async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
 
 
 async def _start(shop: Shop, texts: list[str], lines_per_run: int = LINES_PER_RUN) -> None:
-    """Start a batch with two slots. The second word of each text is its user."""
+    """Start a batch with two slots. The second word of each text is its user, and the last two are its id."""
     lines = [
-        BatchLine(number=number, id=str(number), text=text, user=text.split()[1])
+        BatchLine(number=number, id="-".join(text.split()[1:]), text=text, user=text.split()[1])
         for number, text in enumerate(texts, start=1)
     ]
     settings = BatchSettings(graph=shop.graph, concurrency=2, lines_per_run=lines_per_run)
@@ -77,3 +77,15 @@ async def test_a_retried_line_waits_for_the_running_line_of_its_user(shop: Shop)
     shop.release("hold ada 2")
     await shop.watch()
     assert _orders_of(shop, "ada") == ["hold ada 2", "ok ada 1", "ok ada 3"]
+
+
+async def test_inserted_and_moved_lines_run_in_the_order_of_the_corrected_file(shop: Shop) -> None:
+    await _start(shop, ["hold ada 1", "ok ada 4", "ok ada 3"])
+    await _until_ordered(shop, "hold ada 1")
+    await batches.pause(await shop.client(), shop.batch)
+
+    await _start(shop, ["ok bob 1", *ADA])
+    shop.release("hold ada 1")
+
+    assert (await shop.watch()).states == {TurnOutcome.COMMITTED: 6}
+    assert _orders_of(shop, "ada") == ADA
