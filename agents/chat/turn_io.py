@@ -26,6 +26,7 @@ from countermand.saga.model.exception_formatting import as_time
 from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.model_usage import ModelUsage
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import (
     ApprovalRequest,
     SagaReport,
@@ -134,6 +135,7 @@ class TurnResult(FrozenModel):
         session_state: What the policy remembers for the next turn.
         thread: The checkpoint that the next turn continues from, with the graph's output.
         no_effect: Whether it committed without a lasting effect.
+        amounts: For a line of a batch, the money in its steps' results, by step number and field.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
     """
@@ -147,6 +149,7 @@ class TurnResult(FrozenModel):
     session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
     thread: InThread = ThreadState()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
+    amounts: dict[int, dict[str, Money]] = Field(default={}, exclude_if=not_)
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)
 

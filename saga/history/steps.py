@@ -17,10 +17,11 @@ So the functions here mirror what ``saga/execution`` records in a live saga.
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple, TypeVar
 
-from pydantic import Field
+from pydantic import Field, ValidationError
 from temporalio.api.common.v1 import Payloads
 from temporalio.api.enums.v1 import EventType, TimeoutType
 from temporalio.api.failure.v1 import Failure
@@ -42,6 +43,7 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.pending import COMPLETE, Pending, ValidatedCompletion, step_of
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, CompensationStatus, PendingStep
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import (
@@ -126,6 +128,16 @@ class RecordedStep(FrozenModel):
     def verified(self) -> bool:
         """Whether the step is undone, and its probe no longer finds the effect."""
         return self.evidence == "verified" and self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+
+
+def amounts_by_step(steps: Iterable[RecordedStep]) -> dict[int, dict[str, Money]]:
+    """The money in the steps' results, by step number and field. It needs no tools, so any worker can replay it."""
+    amounts: dict[int, dict[str, Money]] = {}
+    for step in steps:
+        for name, value in (step.result or {}).items():
+            with suppress(ValidationError):
+                amounts.setdefault(step.no, {})[name] = Money.model_validate(value)
+    return amounts
 
 
 async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:

@@ -50,6 +50,8 @@ from countermand.agents.chat.workflows.run_io import (
 )
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals_workflow import tell_session
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.steps import amounts_by_step
 from countermand.saga.history.temporal_queries import initial_state
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
@@ -538,6 +540,7 @@ class GraphTurn(ApplicationSaga):
             session_state=session_state,
             thread=thread,
             no_effect=is_committed and not has_effect and not self._client_state.get(UNDECLARED),
+            amounts={} if turn.session else amounts_by_step(map(SagaStep.recorded, self._saga.steps)),
             open_until=open_until,
             messages=messages,
         )

@@ -1,27 +1,30 @@
 """What a batch's report tells: the sums of the sagas, as JSON, as CSV and as a page that carries everything itself."""
 
+import asyncio
 import csv
 import io
 import uuid
 from html.parser import HTMLParser
 
 import pytest
-from langchain_core.messages import ToolMessage
+from langgraph.graph import MessagesState
+from pydantic import BaseModel
 from typing_extensions import override
 
-from countermand import SagaReport, SagaState
+from countermand import Countermand, SagaState, compensable
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import money_moved
 from countermand.agents.batch.report import BatchReport, BatchReportLine, read_report, summarize
 from countermand.agents.batch.state import FAILED, BatchSettings
-from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import as_csv, as_html
 from countermand.saga import CauseKind
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
 from countermand.saga.model.types import CallOutcome
 from order_desk.payments import authorize_payment, capture_payment
+from tests.support.own_graphs import chain
 from tests.support.sagas.env import DemoEnv
 from tests.support.toolset import SHARED
 
@@ -145,7 +148,7 @@ def test_the_html_page_of_a_batch_without_results_says_so(report: BatchReport) -
 def test_returned_money_includes_the_refunds_of_both_undos(
     captured: CallOutcome, capture_undo: CompensationStatus, hold_undo: CompensationStatus, money: tuple[int, int]
 ) -> None:
-    total = '{"total": {"amount": 6700, "currency": "usd"}}'
+    total = {"total": Money(amount=6_700, currency="usd")}
     made = (
         (authorize_payment.name, CallOutcome.DONE, hold_undo),
         (capture_payment.name, captured, capture_undo),
@@ -154,11 +157,8 @@ def test_returned_money_includes_the_refunds_of_both_undos(
         StepReport(no=no, key=f"b/l:{no}", agent=None, tool=tool, outcome=outcome, compensation=undo, undo_no=None)
         for no, (tool, outcome, undo) in enumerate(made, start=1)
     )
-    answers = [
-        ToolMessage(total, name=tool, tool_call_id=tool) for tool, outcome, _ in made if outcome is CallOutcome.DONE
-    ]
-    saga = SagaReport(id="b/l", state=SagaState.COMMITTED, steps=steps)
-    moved = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]), SHARED)
+    amounts = {step.no: total for step in steps if step.outcome is CallOutcome.DONE}
+    moved = money_moved(steps, amounts, SHARED)
     assert (moved.taken.get("usd", 0), moved.returned.get("usd", 0)) == money
 
 
@@ -188,3 +188,28 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv)
     assert report.total.returned["usd"] == gone > 0
     assert report.states.keys() == {SagaState.COMMITTED}
     assert sorted(line.attempt for line in report.lines) == [1, 2, 2]
+
+
+class Payment(BaseModel):
+    total: Money
+
+
+async def test_the_report_has_the_money_of_calls_without_a_tool_message(sagas: Countermand) -> None:
+    charged: list[int] = []
+
+    @compensable(undo=lambda call: charged.remove(call.args["cents"]), money="capture")
+    def charge_fee(cents: int) -> Payment:
+        """Charge a fee."""
+        charged.append(cents)
+        return Payment(total=Money(amount=cents, currency="usd"))
+
+    def node(_state: MessagesState) -> None:
+        charge_fee(5_000)
+        charge_fee(70)
+
+    sagas.add(charge_fee)
+    graph = await asyncio.to_thread(sagas.serve, chain(node), name="fees")
+    (result,) = await sagas.arun_batch(["go"], graph=graph)
+    report = await read_report(await sagas.client(), result.saga.id.partition("/")[0])
+
+    assert report.total.taken == {"usd": sum(charged)} == {"usd": 5_070}
