@@ -87,7 +87,7 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -
                     "attempt": attempt.attempt,
                     "saga": attempt.saga,
                 }
-                topic.put(f"line/{attempt.item.position}", row)
+                topic.put(f"line/{line.id}", row)
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
 
     failures = await read_failures(client, batch)
