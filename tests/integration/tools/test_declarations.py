@@ -7,6 +7,7 @@ import keyword
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 from threading import Thread
@@ -24,6 +25,7 @@ from countermand import (
     Call,
     Countermand,
     Matches,
+    Money,
     Pending,
     Principal,
     SagaReport,
@@ -628,3 +630,86 @@ def test_a_slow_read_gets_the_timeout_of_its_tool(sagas: Countermand) -> None:
     (step,) = rolled_back_after(sagas, close).steps
 
     assert (step.outcome, ticket) == ("done", {"status": "open"})
+
+
+@pytest.mark.parametrize("declares_result", [False, True])
+def test_code_gets_no_object_in_place_of_a_lost_result(sagas: Countermand, *, declares_result: bool) -> None:
+    contact = {"id": "contact-1", "name": "A."}
+    returned: list[str] = []
+
+    @restorable(
+        read=lambda _: contact,
+        write=lambda call: contact.update(call.value),
+        sets=lambda call: call.args,
+        result=(lambda call: call.value["id"]) if declares_result else None,
+        locks=uuid.uuid4().hex,
+    )
+    def rename(name: str) -> str:
+        contact["name"] = name
+        raise TimeoutError
+
+    with suppress(SagaRolledBack), sagas.transaction():
+        returned.append(rename("Ada"))
+
+    assert (returned, contact["name"]) == ((["contact-1"], "Ada") if declares_result else ([], "A."))
+
+
+def test_an_edit_before_a_replayed_response_is_not_taken_for_the_calls(sagas: Countermand) -> None:
+    order = {"note": "old"}
+    keys: set[str] = set()
+
+    @restorable(
+        read=lambda _: order, write=lambda call: order.update(call.value), sets=lambda call: call.args, locks="order"
+    )
+    def annotate(note: str, idempotency_key: str) -> None:
+        if idempotency_key not in keys:
+            keys.add(idempotency_key)
+            order["note"] = f"{note}, and edited by staff"
+            raise TimeoutError
+
+    report = rolled_back_after(sagas, lambda: annotate("new"))
+
+    assert (report.state, order["note"]) == ("needs_attention", "new, and edited by staff")
+
+
+class Payment(BaseModel):
+    amount: Money
+
+
+def test_a_preview_promises_no_money_that_staff_have_refunded(sagas: Countermand) -> None:
+    payments: dict[str, Payment] = {}
+
+    @compensable(undo=lambda _: None, probe=lambda call: payments.get(call.key), probe_by="key", money="capture")
+    def pay(step: StepContext) -> Payment:
+        return payments.setdefault(step.key, Payment(amount=Money(amount=500, currency="eur")))
+
+    with Countermand(pay, settings=sagas.settings, name=uuid.uuid4().hex) as shop:
+        with shop.transaction() as saga:
+            pay()
+        (before,) = shop.preview_revoke(Selection(id=saga.id), by="ada").sagas
+        payments.clear()
+        (after,) = shop.preview_revoke(Selection(id=saga.id), by="ada").sagas
+
+    assert (before.money, after.money) == ({"eur": 500}, {})
+
+
+def test_another_object_of_the_application_keeps_its_undo_context(sagas: Countermand) -> None:
+    tenant = ContextVar("tenant", default="main")
+    rows = {"main": ["lamp"], "acme": []}
+    name = uuid.uuid4().hex
+
+    @compensable(undo=lambda _: rows[tenant.get()].clear())
+    def add() -> None:
+        rows[tenant.get()].append("lamp")
+
+    with (
+        Countermand(add, settings=sagas.settings, name=name, undo_context=[tenant]) as orders,
+        Countermand(add, settings=sagas.settings, name=name),
+    ):
+        token = tenant.set("acme")
+        with orders.transaction() as saga:
+            add()
+        tenant.reset(token)
+        orders.revoke(saga.id, by="ada", reason="a mistake")
+
+    assert rows == {"main": ["lamp"], "acme": []}

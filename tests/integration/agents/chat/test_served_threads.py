@@ -24,6 +24,7 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.config import get_store
+from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.store.memory import InMemoryStore
@@ -33,7 +34,7 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, Policy, Principal, compensable, read_only
+from countermand import Countermand, CountermandError, Policy, Principal, compensable, read_only
 from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
@@ -643,3 +644,60 @@ async def test_a_graph_keeps_its_messages_in_any_channel(sagas: Countermand, cha
     chat = sagas.chat(sagas.serve(graph, name=channel))
 
     assert [(await chat.asay(text)).text for text in ("aa", "bb", "cc")][-1] == "aa hm aa bb hm aa cc hm"
+
+
+def test_a_turn_does_not_ignore_an_update_of_its_thread(sagas: Countermand, desk: Desk) -> None:
+    with SqliteSaver.from_conn_string(":memory:") as checkpointer:
+        agent = desk.agent("book:flight", checkpointer=checkpointer)
+        chat = sagas.chat(sagas.serve(agent, name=uuid.uuid4().hex))
+        chat.say("A flight, please.")
+        agent.update_state({"configurable": {"thread_id": chat.session}}, {"messages": [AIMessage("A new address.")]})
+
+        assert "changed outside this chat" in chat.say("Another one.").text
+    assert desk.made == ["flight"]
+
+
+def test_an_entrypoint_that_takes_previous_is_not_served(sagas: Countermand) -> None:
+    @entrypoint()
+    def cart(text: str, *, previous: str | None = None) -> str:
+        return f"{previous} {text}"
+
+    with pytest.raises(CountermandError, match="does not get 'previous'"):
+        sagas.serve(cart, name="cart")
+
+
+def test_a_field_of_the_state_is_masked_by_its_name(sagas: Countermand) -> None:
+    class Account(MessagesState):
+        password: str
+
+    def reset(state: Account) -> dict[str, object]:
+        return {"password": state["messages"][-1].text}
+
+    graph = StateGraph(Account).add_node(reset).add_edge(START, "reset").compile()
+
+    result = sagas.chat(sagas.serve(graph, name=uuid.uuid4().hex)).say("Sunflower42")
+
+    assert result.thread.values == {"password": "[secret left out]"}
+
+
+async def test_a_duplicate_that_stops_waiting_does_not_cancel_its_original(sagas: Countermand, desk: Desk) -> None:
+    served = sagas.serve(sagas.wrap(desk.agent("book:flight"), policy=Policy(approvals={"book": "always"})), name="dup")
+    chat = sagas.chat(served, session=uuid.uuid4().hex)
+    client = await sagas.client()
+    original = asyncio.create_task(chat.asay("go", idempotency_key="1"))
+    await until(lambda: asked(sagas, f"{chat.session}/t1"))
+    (approval,) = await asked(sagas, f"{chat.session}/t1")
+
+    async def has_both_deliveries() -> bool:
+        history = await client.get_workflow_handle(chat.session).fetch_history()
+        updates = [event.workflow_execution_update_accepted_event_attributes for event in history.events]
+        return [update.accepted_request.input.name for update in updates].count("countermand.say") == 2
+
+    duplicate = asyncio.create_task(chat.asay("go", idempotency_key="1"))
+    await until(has_both_deliveries)
+    duplicate.cancel()
+    await asyncio.wait([duplicate])
+    await decide_approval(client, approval, granted=True, by="grace")
+    await original
+
+    assert desk.booked == ["flight"]

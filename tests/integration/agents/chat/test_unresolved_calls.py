@@ -13,7 +13,10 @@ from langgraph.checkpoint.memory import InMemorySaver
 from countermand import Countermand, SagaReport, SagaRolledBack, ToolRefused, compensable
 from countermand.operations import ResidualAction, ResidualDecision
 from countermand.saga.recovery.residuals_client import decide
+from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, chain
+
+_SOON = timedelta(milliseconds=50)
 
 SendMessage = Callable[[], Awaitable[SagaReport | None]]
 
@@ -26,7 +29,9 @@ class Billing:
     loses_response: bool = False
 
     def __post_init__(self) -> None:
-        self.tool = compensable(undo=lambda call: self.void(call.result))(self.invoice)
+        self.tool = compensable(undo=lambda call: self.void(call.result), lands_within=_SOON, visible_within=_SOON)(
+            self.invoice
+        )
 
     def invoice(self, customer: str) -> str:
         """Write an invoice."""
@@ -110,4 +115,20 @@ async def test_a_call_whose_revocation_has_failed_is_not_made_again(
 
     await send()
 
+    assert billing.invoices == ["Ada"]
+
+
+async def test_a_keyed_message_runs_again_once_its_rollback_has_ended(own: Countermand, billing: Billing) -> None:
+    chat = own.chat(own.serve(chain(billing.node), name="billing"), session=uuid.uuid4().hex)
+    billing.loses_response = True
+    in_doubt = await chat.asay("go", idempotency_key="1")
+    billing.loses_response = False
+    billing.invoices.clear()
+    decision = ResidualDecision(step_no=1, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="voided")
+    await decide(await own.client(), in_doubt.saga.id, decision)
+
+    async def retry_commits() -> bool:
+        return (await chat.asay("go", idempotency_key="1")).ending == "committed"
+
+    await until(retry_commits)
     assert billing.invoices == ["Ada"]

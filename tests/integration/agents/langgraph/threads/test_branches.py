@@ -4,6 +4,7 @@
 
 import operator
 import threading
+import uuid
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,7 +17,7 @@ from hypothesis import strategies as st
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolCallLimitMiddleware, before_model
 from langchain_core.messages import AIMessage, HumanMessage
-from langchain_core.tools import tool
+from langchain_core.tools import ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
@@ -27,6 +28,10 @@ from countermand import (
     Countermand,
     CountermandError,
     KeepOpenMiddleware,
+    Limit,
+    Limits,
+    Money,
+    Policy,
     Principal,
     SagaRolledBack,
     compensable,
@@ -444,3 +449,44 @@ def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
             assert sorted(held) == chat.known_effects
 
     holds()
+
+
+def test_an_edit_undoes_what_it_can_and_asks_before_it_replaces_the_rest(sagas: Countermand) -> None:
+    @compensable(
+        undo=release,
+        undoable=lambda call: call.result != "shipped",
+        price=lambda _: Money(amount=1, currency="eur"),
+        alternatives=[],
+    )
+    def buy(what: str) -> str:
+        held.append(what)
+        return what
+
+    graph = create_agent(Obedient(script=()), [buy], checkpointer=InMemorySaver())
+    with Countermand(buy, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        chat = Chat(shop.wrap(graph, on_fork="undo", policy=Policy(limits=Limits(day=Limit(count=1000)))))
+        chat.say("buy:shipped")
+        chat.say("buy:desk")
+
+        assert chat.edit("buy:shipped", "buy:sofa")["__interrupt__"]
+
+    assert held == ["shipped"]
+    assert "Still in effect: buy (shipped)" in chat.notices
+
+
+def test_a_thread_of_plain_dicts_gets_its_notice_as_a_dict(sagas: Countermand, desk: Desk) -> None:
+    class Plain(TypedDict):
+        messages: Annotated[list[dict[str, str]], operator.add]
+
+    def book(state: Plain) -> None:
+        for what in state["messages"][-1]["content"].split():
+            desk.book(what)
+
+    agent = sagas.wrap(StateGraph(Plain).add_node(book).add_edge(START, "book").compile(InMemorySaver()))
+    with pytest.raises(ToolException):
+        agent.invoke({"messages": [{"role": "user", "content": "flight car"}]}, THREAD)
+
+    state = agent.invoke({"messages": [{"role": "user", "content": "bus"}]}, THREAD)
+
+    assert [message["role"] for message in state["messages"]] == ["user", "assistant", "user"]
+    assert desk.booked == ["bus"]

@@ -3,6 +3,7 @@
 """A request with an idempotency key has its effects once, and each delivery gets the outcome of the first."""
 
 import asyncio
+import io
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -362,3 +363,13 @@ def test_a_request_that_was_resumed_without_its_key_is_not_run_again(sagas: Coun
     graph.invoke(GO, delivery)
 
     assert desk.made == ["seat"]
+
+
+def test_a_key_leaves_an_uploaded_file_unread(sagas: Countermand, desk: Desk) -> None:
+    @entrypoint()
+    def upload(file: io.StringIO) -> None:
+        desk.book(file.read())
+
+    sagas.wrap(upload).invoke(io.StringIO("invoice"), {"configurable": {"idempotency_key": uuid.uuid4().hex}})
+
+    assert desk.booked == ["invoice"]

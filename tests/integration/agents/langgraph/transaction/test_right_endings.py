@@ -360,3 +360,22 @@ async def test_a_saga_that_is_partly_undone_cannot_be_accepted(sagas: Counterman
     accept = ResidualDecision(step_no=2, choice=ResidualAction.ACCEPT, by="grace", reason="it is done")
     with pytest.raises(NoSuchResidual, match="a step that can't be undone"):
         await decide(await sagas.client(), failed.value.report.id, accept)
+
+
+@pytest.mark.parametrize("is_accepted", [False, True])
+async def test_a_second_failure_does_not_deny_the_calls_up_to_the_pivot(
+    sagas: Countermand, stopped: Stopped, desk: Desk, *, is_accepted: bool
+) -> None:
+    if is_accepted:
+        accept = ResidualDecision(step_no=2, choice=ResidualAction.ACCEPT, by="grace", reason="it is done")
+        await decide(await sagas.client(), stopped.saga_id, accept)
+    stopped.model.script = ["book:a", "mail:a", "book:b", "!"]
+
+    with pytest.raises(SagaRolledBack) as failed:
+        await stopped.agent.ainvoke(None, THREAD)
+
+    notice = stopped.agent.get_state(THREAD).values["messages"][-1].text
+    assert desk.booked == ["a"]
+    assert failed.value.report.state is not SagaState.COMPENSATED
+    assert "Undone: book (b)" in notice
+    assert "Nothing remains" not in notice
