@@ -194,7 +194,8 @@ async def add_settlement(store: ConversationStore, late: LateRollback, text: str
     if conversation is None:
         return late.context
     notice = as_notice(AIMessage(text), NoticeKind.SETTLEMENT)
-    return await store.write(conversation.adding([notice]).as_context(), replacing=conversation.stored)
+    seen = conversation.next_turn.seen.without_undone(late.report)
+    return await store.write(conversation.adding([notice], seen=seen).as_context(), replacing=conversation.stored)
 
 
 def user_message(turn: TurnInput) -> HumanMessage:

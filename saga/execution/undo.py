@@ -152,20 +152,20 @@ def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
 
 
 def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
-    """Return True if the step reserves part of a daily limit, and a later purchase may remain despite the rollback.
-
-    Such a reservation has to stay counted. The history does not say which purchases a reservation covers, so every
-    reservation before that purchase is kept.
-    """
-    if step.tool.name != RESERVE_LIMIT:
-        return False
-    for other in ledger.steps:
-        is_later_purchase = other.no > step.no and other.tool.price is not None
+    """Return True if a reservation has to stay counted, because a purchase may remain despite the rollback."""
+    for purchase in _purchases_after(step, ledger.steps):
         # The saga is being rolled back, or has tried to undo that purchase alone.
-        should_be_gone = ledger.failure is not None or other.undo.status is not CompensationStatus.NONE
-        if is_later_purchase and should_be_gone and other.may_be_in_effect:
+        should_be_gone = ledger.failure is not None or purchase.undo.status is not CompensationStatus.NONE
+        if should_be_gone and purchase.may_be_in_effect:
             return True
     return False
+
+
+def _purchases_after(step: SagaStep, steps: Sequence[SagaStep]) -> list[SagaStep]:
+    """The purchases that a step may have reserved part of a daily limit for. The history does not say which it has."""
+    if step.tool.name != RESERVE_LIMIT:
+        return []
+    return [other for other in steps if other.no > step.no and other.tool.price is not None]
 
 
 async def _next_attempt(ledger: SagaLedger, step: SagaStep, *, in_background: bool) -> int | None:
@@ -379,7 +379,8 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
 
     Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. So if steps 1, 2
     and 3 are to be undone, the result is ``{1: 3, 2: 3}``. ``_in_strict_order`` says which steps this applies to, and
-    ``_late_update_of`` adds one more reason to wait. A step whose ``undoable`` has objected blocks later steps too.
+    ``_late_update_of`` and ``_unsettled_purchase_of`` add reasons to wait. A step whose ``undoable`` has objected
+    blocks later steps too.
     """
     unfinished = [
         step
@@ -401,9 +402,9 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
 
     for step in unfinished:
         if step.undo.status is CompensationStatus.PENDING and step not in waiting:
-            late_update = _late_update_of(step, steps)
-            if late_update is not None:
-                waiting[step] = late_update
+            blocker = _late_update_of(step, steps) or _unsettled_purchase_of(step, steps)
+            if blocker is not None:
+                waiting[step] = blocker
     return waiting
 
 
@@ -450,6 +451,16 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
         is_undecided = other.forward.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt
         if (may_share_object and may_change) or (shares_quantity and (may_change or is_undecided)):
             return other
+    return None
+
+
+def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
+    """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
+    for purchase in _purchases_after(step, steps):
+        is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
+        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted
+        if is_being_undone and not is_left:
+            return purchase
     return None
 
 

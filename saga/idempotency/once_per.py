@@ -34,7 +34,7 @@ from countermand.saga.model.errors import AuditError, FaultKind
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import BATCH_QUEUE, StepId
 from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStateName, OncePerStatus
-from countermand.saga.model.reports import LASTING, CompensationStatus, StepReport
+from countermand.saga.model.reports import LASTING, CompensationStatus
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.pipeline.pipeline import AttemptPipeline
@@ -196,7 +196,7 @@ async def _left_in_workflows(
     # Only a report shows what an operator has done by hand.
     report = await query_report(client, last.id)
     call_key = call_key_of(key)
-    if report and any(step.key == call_key and _has_no_effect(step) for step in report.steps):
+    if report and any(step.key == call_key and step.has_no_effect for step in report.steps):
         return _RecordedAction("free")
 
     is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
@@ -239,10 +239,3 @@ def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _
     if step.outcome is CallOutcome.DONE and step.result is not None:
         return _RecordedAction("done", step, step.ended or decided)
     return _RecordedAction("in_doubt")
-
-
-def _has_no_effect(step: StepReport) -> bool:
-    return step.outcome is CallOutcome.REFUSED or step.compensation in {
-        CompensationStatus.DONE,
-        CompensationStatus.NOOP,
-    }

@@ -199,6 +199,12 @@ class StepReport(FrozenModel):
         return self.outcome is CallOutcome.DONE and self.compensation is CompensationStatus.NONE
 
     @property
+    def has_no_effect(self) -> bool:
+        """Whether the call was refused, or its undo has ended. A residual may still watch for a late request."""
+        has_undo_ended = self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+        return self.outcome is CallOutcome.REFUSED or has_undo_ended
+
+    @property
     def was_undone(self) -> bool:
         """Whether an undo has removed its effect. The undo of a refused call is only a precaution."""
         return self.compensation is CompensationStatus.DONE and self.outcome is not CallOutcome.REFUSED

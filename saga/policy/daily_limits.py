@@ -95,6 +95,8 @@ reserve_limit = ToolSpec(
     undo_name="release_limit",
     probe=_find_reservation,
     undoes_by_key=True,
+    # No refund waits for the database. The release itself still waits for its purchase: see ``waiting_undos``.
+    independent_undo=True,
     # The database counts a key only once, and refuses a reservation that arrives after its release.
     idempotent=True,
     rejects_late_calls=True,

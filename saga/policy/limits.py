@@ -17,7 +17,7 @@ from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
-from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
+from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject
 from countermand.saga.policy.calls import ValidatedCall
@@ -292,7 +292,7 @@ def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
 
 def _counts(step: SagaStep) -> bool:
     """Whether a step counts against limits: unless it certainly has no effect. So a step in doubt keeps counting."""
-    undone = step.undo.status in {CompensationStatus.DONE, CompensationStatus.NOOP}
+    undone = step.undo.status in {CompensationStatus.DONE, CompensationStatus.NOOP} and not step.awaits_recheck
     # A duplicate step reuses an earlier call's result (``once_per``), and makes no call itself.
     return step.forward.outcome is not CallOutcome.REFUSED and not undone and not step.once_per.is_duplicate
 
@@ -353,6 +353,12 @@ class SessionPolicyState(FrozenModel):
             owned=tuple(dict.fromkeys((*self.owned, *later.owned)))[-MAX_OWNED:],
             passages=newest((*self.passages, *later.passages)) if later.passages else self.passages,
         )
+
+    def without_undone(self, report: SagaReport) -> "SessionPolicyState":
+        """Stop counting the calls that a saga has undone since its run, as in a revocation."""
+        undone = {step.key for step in report.steps if step.has_no_effect}
+        undone -= {residual.key for residual in report.residuals}
+        return self.model_copy(update={"spent": tuple(each for each in self.spent if each.key not in undone)})
 
     def untrusted_values(self, tool: ToolSpec, args: JsonObject) -> tuple[str, ...]:
         """Describe the origin of each of a call's sensitive values that a third party may have chosen."""

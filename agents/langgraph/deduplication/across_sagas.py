@@ -377,6 +377,10 @@ class EarlierSagas:
         """Add what one more saga has spent and read."""
         self.policy_state = self.policy_state.merged(policy_state)
 
+    def release_undone(self, report: SagaReport) -> None:
+        """Subtract what a saga has undone from the thread's spending."""
+        self.policy_state = self.policy_state.without_undone(report)
+
     def finish_run_of(self, stopped: TransactionResult) -> None:
         """Take over from a saga that has stopped after its pivot."""
         self.inherit(stopped.session)

@@ -173,7 +173,11 @@ async def spent_on(
     spent: dict[str, tuple[StepExpense, ...]] = {}
     for saga_id in without_repeats(*saga_ids):
         if progress := await transaction.saga(saga_id).progress():
-            spent[saga_id] = progress.spent
+            state = SessionPolicyState(spent=progress.spent)
+            if progress.ended is not None and progress.spent:
+                saga = await read_saga(await transaction.engine.client(), saga_id)
+                state = state.without_undone(saga.as_report())
+            spent[saga_id] = state.spent
     return spent
 
 

@@ -130,6 +130,8 @@ async def catch_up(transaction: Transaction, saga_ref: CheckpointSagaRef) -> tup
             if is_unresolved(revoked):
                 unresolved.append(revoked.id)
 
+    for report in news.values():
+        transaction.earlier.release_undone(report)
     still_committed = tuple(saga_id for saga_id in committed if saga_id not in news or news[saga_id].state in LASTING)
     # The approvals that a fork has required (``asks``) apply only until the thread's next message.
     saga_ref = saga_ref.model_copy(update={"committed": still_committed, "unresolved": tuple(unresolved), "asks": ()})

@@ -6,6 +6,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, cast
 
 import pytest
@@ -25,6 +26,7 @@ from countermand import (
     Money,
     Policy,
     Principal,
+    SagaReport,
     SagaRolledBack,
     SagaState,
     StepContext,
@@ -33,8 +35,10 @@ from countermand import (
     irreversible,
     read_only,
 )
+from countermand.operations import settled
+from countermand.testing import until
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 
 ONE_PURCHASE = Limit(money=Money(amount=150, currency="eur"))
 PER_DAY = Policy(limits=Limits(day=ONE_PURCHASE))
@@ -93,6 +97,61 @@ def test_a_revocation_frees_the_days_limit_only_if_the_money_comes_back(sagas: C
         pay_for_good("too much")
 
     assert PAID == ["gone"]
+
+
+@pytest.mark.parametrize("scope", ["day", "session"])
+@pytest.mark.parametrize("is_served", [False, True])
+@pytest.mark.parametrize("first", ["lands late", "is lost", "is revoked"])
+async def test_a_purchase_counts_until_it_is_known_to_be_gone(
+    sagas: Countermand, scope: str, first: str, *, is_served: bool
+) -> None:
+    bought: set[str] = set()
+
+    def find(call: Call) -> bool:
+        if call.step.may_be_redone and first == "lands late":
+            bought.add(name)
+        return call.args["what"] in bought
+
+    @compensable(
+        undo=lambda call: bought.discard(call.args["what"]),
+        probe=find,
+        price=one_euro,
+        alternatives=[],
+        max_attempts=1,
+        lands_within=timedelta(seconds=0.5),
+        visible_within=timedelta(),
+    )
+    def buy(what: str) -> None:
+        if what == name and first != "is revoked":
+            raise TimeoutError
+        bought.add(what)
+
+    name = uuid.uuid4().hex
+    principal = new_tenant()
+    policy = Policy(limits=Limits.model_validate({scope: ONE_PURCHASE}))
+    graph = create_agent(Obedient(script=()), [buy], checkpointer=InMemorySaver())
+    async with Countermand(buy, name=name, settings=sagas.settings) as shop:
+        agent: Any = shop.wrap(graph, policy=policy, principal=principal, on_rollback="return")
+        chat = shop.chat(shop.serve(agent, name="shop"), principal=principal) if is_served else None
+
+        async def order(what: str) -> SagaReport:
+            if chat:
+                return (await chat.asay(f"buy:{what}")).saga
+            return (await agent.ainvoke({"messages": [f"buy:{what}"]}, THREAD)).report
+
+        async def next_order_commits() -> bool:
+            await order("lamp")
+            return "lamp" in bought
+
+        report = await order(name)
+        if first == "is revoked":
+            await shop.arevoke(report.id, by="ada", reason="cancelled", scope=principal)
+        await settled(await shop.client(), report)
+
+        if first == "lands late":
+            assert not await next_order_commits()
+        else:
+            await until(next_order_commits)
 
 
 def stopped_past_its_pivot(
