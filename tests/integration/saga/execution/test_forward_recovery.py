@@ -303,7 +303,11 @@ def test_a_half_landed_update_is_completed_and_a_deletion_is_found(sagas: Counte
         "visible_within": WINDOW,
     }
 
-    @restorable(**access, sets=lambda call: {"title": call.args["title"], "body": call.args["body"]})
+    @restorable(
+        **access,
+        sets=lambda call: {"title": call.args["title"], "body": call.args["body"]},
+        result=lambda call: call.value,
+    )
     def edit(number: str, title: str, body: str) -> dict[str, str]:
         is_first_attempt = issues[number]["title"] != title
         issues[number]["title"] = title
