@@ -12,7 +12,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict, cast
 
 import pytest
 from langchain.agents.middleware import AgentState, after_model
@@ -663,7 +663,7 @@ def test_an_entrypoint_that_takes_previous_is_not_served(sagas: Countermand) -> 
         return f"{previous} {text}"
 
     with pytest.raises(CountermandError, match="does not get 'previous'"):
-        sagas.serve(cart, name="cart")
+        sagas.serve(cast("Any", cart), name="cart")
 
 
 def test_a_field_of_the_state_is_masked_by_its_name(sagas: Countermand) -> None:
