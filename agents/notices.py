@@ -188,7 +188,7 @@ _ENDED_FROM_OUTSIDE = {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTOR
 def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> CustomerNotice:
     """Collect the facts. ``steps`` supply the calls' values; without them, a call is named by its tool alone."""
     report = request.report
-    lists = _effects_by_list(report, _describe_steps(steps, tools), tools)
+    lists = _effects_by_list(report, steps, tools)
 
     event: _Event = "forked" if report.state is SagaState.COMMITTED else "failed"
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
@@ -216,16 +216,19 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
 
 
 def _effects_by_list(
-    report: SagaReport, described: dict[str, NoticeEffect], tools: Toolset
+    report: SagaReport, steps: Sequence[RecordedStep], tools: Toolset
 ) -> dict[str, list[NoticeEffect]]:
     """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
     calls_stay = report.state is SagaState.COMMITTED or keeps_calls(report)
+    described = _describe_steps(steps, tools)
+    had_effect = {step.call.step_key for step in steps if step.result is not None and not step.showed_no_change}
     list_names: dict[tuple[str, str], str] = {}
     unanswered: set[str] = set()
     for step in report.steps:
         if step.outcome is not CallOutcome.DONE:
             unanswered.add(step.key)
-        if step.was_undone:
+        # An undo whose response was lost finds nothing when it is retried.
+        if step.was_undone or (step.verified and step.key in had_effect):
             list_names[step.key, step.tool] = "cancelled"
         elif calls_stay and _may_have_effect(step, tools):
             list_names[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"

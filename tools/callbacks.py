@@ -4,9 +4,11 @@ import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import get_type_hints
+from typing import TypeVar, get_type_hints
 
 from countermand.saga.client.caller_threads import in_thread_of_call
+
+T = TypeVar("T")
 
 Function = Callable[..., object]
 
@@ -18,10 +20,18 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
         returned = call()
     else:
         # Sync code would block the worker's event loop.
-        returned = await in_thread_of_call(call)
+        returned = await in_thread_of_call(partial(call_for_future, call))
     while inspect.isawaitable(returned):
         returned = await returned
     return returned
+
+
+def call_for_future(function: Callable[[], T]) -> T:
+    """Call a function whose outcome goes into an asyncio future, which would hang on a ``StopIteration``."""
+    try:
+        return function()
+    except StopIteration as error:
+        raise RuntimeError("it raised StopIteration, as next() does without a match") from error
 
 
 def hints_of(function: Function) -> dict[str, object]:

@@ -105,7 +105,7 @@ class ToolDeclaration:
 
 def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier) -> ToolSpec:
     """Apply valid options to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
-    tool = _with_values(replace(bare, restore=classifier.results.restore), options)
+    tool = _with_values(_with_results(bare, classifier), options)
     _check_combinations(tool, options)
     check_named_arguments(tool, options.get("alternatives") or ())
     tool = with_template_defaults(tool)
@@ -131,6 +131,15 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     if undoable := options.get("undoable"):
         tool = _with_undoable(tool, undoable, classifier)
     return tool
+
+
+def _with_results(tool: ToolSpec, classifier: OutcomeClassifier) -> ToolSpec:
+    """Let a worker restore and judge a result that the tool's code has not just returned, such as a webhook's."""
+
+    def check_result(step: StepContext, args: BaseModel, recorded: BaseModel) -> None:
+        classifier.check_result(call_of(args, step).with_result(classifier.results.restore(recorded)))
+
+    return replace(tool, restore=classifier.results.restore, check_result=check_result)
 
 
 def _with_values(tool: ToolSpec, options: Mapping[str, Any]) -> ToolSpec:

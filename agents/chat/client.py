@@ -75,7 +75,7 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError, SagaRolledBack
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.reports import LASTING, SagaReport, SagaState, was_revoked
+from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
@@ -368,7 +368,7 @@ class ChatClient:
         """Wait for the turn's result.
 
         Raises:
-            SagaRolledBack: The ticket is that of a repeated message, and its saga was revoked.
+            SagaRolledBack: The ticket is that of a repeated message, and its saga was undone after its answer.
             TurnTerminated: Its saga or its session was terminated, or its conversation has expired.
         """
         if ticket.state is not TurnState.ENDED:
@@ -380,7 +380,7 @@ class ChatClient:
         if stored.result is None:
             raise TurnTerminated(stored.failure)
         if ticket.is_repeat and stored.saga_id:
-            await _check_not_revoked(self.client, stored.saga_id)
+            await _check_not_undone(self.client, stored.result.saga)
         return stored.result
 
     async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
@@ -422,11 +422,12 @@ async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> N
         await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
 
 
-async def _check_not_revoked(client: Client, saga_id: str) -> None:
-    """Raise ``SagaRolledBack`` for a revoked saga, whose stored answer still confirms the order."""
+async def _check_not_undone(client: Client, answered: SagaReport) -> None:
+    """Raise ``SagaRolledBack`` if a stored answer confirms an order that was undone since, as by a revocation."""
+    in_effect = {SagaState.OPEN, *LASTING}
     with suppress(SagaNotFound):
-        report = (await read_saga(client, saga_id)).as_report()
-        if was_revoked(report):
+        report = (await read_saga(client, answered.id)).as_report()
+        if answered.state in in_effect and report.state not in in_effect:
             raise SagaRolledBack(report)
 
 

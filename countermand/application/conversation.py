@@ -67,7 +67,7 @@ class Conversation:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
             IdempotencyError: The key was used for another message.
             Overloaded: The message has waited too long for Temporal, and was not sent.
-            SagaRolledBack: The message is a repeat, and its saga was revoked.
+            SagaRolledBack: The message is a repeat, and its saga was undone after its answer.
             TemporalUnreachable: An outage has lasted too long. The turn may go on: the error says how to find it.
             ValueError: There is a key, but the conversation was begun without a ``session``.
         """

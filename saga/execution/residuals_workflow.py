@@ -36,6 +36,7 @@ from countermand.saga.execution.undo import (
 )
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import publish_state
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
@@ -448,7 +449,8 @@ class ResidualsWorkflow:
         if any(step.undo.holds_saga for step in self._held):
             done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
             is_any_in_doubt = any(step not in done for step in self._unresolved())
-            is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in done)
+            calls = [step for step in done if step.tool.name != RESERVE_LIMIT]
+            is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in calls)
             return not (is_any_in_doubt or is_any_undone or self._given_up)
         return self._ledger.pivoted and all(
             step.undo.status is CompensationStatus.NONE and step not in self._given_up

@@ -455,11 +455,9 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
 
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
-    """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
+    """A purchase that keeps a reservation counted for now: it may still land, or its undo has not ended."""
     for purchase in _purchases_after(step, steps):
-        is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
-        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted
-        if is_being_undone and not is_left:
+        if purchase.undo.status is CompensationStatus.PENDING or purchase.awaits_recheck:
             return purchase
     return None
 

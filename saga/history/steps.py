@@ -125,6 +125,11 @@ class RecordedStep(FrozenModel):
         }
 
     @property
+    def showed_no_change(self) -> bool:
+        """Whether the step was an update after which its object looked as before."""
+        return self.snapshot is not None and (self.snapshot.changed_nothing or self.snapshot.showed_no_change)
+
+    @property
     def verified(self) -> bool:
         """Whether the step is undone, and its probe no longer finds the effect."""
         return self.evidence == "verified" and self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}

@@ -83,6 +83,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
         declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
+        check_result: Raises ``ToolError`` unless a recorded result is a success, by ``success`` and ``refusals``.
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
         result_ids: The same for the paths in the result.
@@ -108,6 +109,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     undoable: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[bool]] | None = field(default=None, repr=False)
     probe: Callable[[StepContext, ArgsT], Awaitable[ProbeResult[ResultT]]] | None = field(default=None, repr=False)
     restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    check_result: Callable[[StepContext, ArgsT, ResultT], None] | None = field(default=None, repr=False, compare=False)
     preview: Callable[[StepContext, ArgsT], Awaitable[UndoPreview]] | None = field(default=None, repr=False)
     tracking: SnapshotReaders | None = field(default=None, repr=False)
     is_restorable: bool = False

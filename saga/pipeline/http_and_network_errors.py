@@ -179,6 +179,10 @@ def got_no_response(error: BaseException, already_handled: BaseException | None)
 def _is_unanswered(error: BaseException) -> bool:
     if isinstance(error, ToolUnavailable) or is_network_failure(error) or is_server_error(error):
         return True
+    if isinstance(error, ExceptionGroup):
+        # A ``TaskGroup`` has cancelled its other requests, so even a rejected one does not show that none was sent.
+        members = cast("ExceptionGroup[Exception]", error).exceptions
+        return any(_is_unanswered(each) or status_of(each) == HTTPStatus.TOO_MANY_REQUESTS for each in members)
     # An MCP adapter reports its own failure, not the server's response.
     return has_content_blocks(error) and error.__cause__ is not None
 

@@ -38,13 +38,13 @@ from countermand.saga.execution.ledger import (
     check_signature,
 )
 from countermand.saga.execution.residuals_workflow import ResidualsInput
-from countermand.saga.execution.results import is_other_result, result_payload
+from countermand.saga.execution.results import is_other_result, recorded_args, result_payload
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted, wait_until_lists_are_current
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import DELIVER_COMPLETION, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
-from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.errors import CountermandError, ReturnedRefusal, ToolError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
 from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
@@ -158,7 +158,7 @@ async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus
         # It is about a part that was undone before the call was resent.
         return "ignored"
     tool = served_tools().named(step.tool)
-    delivery = ValidatedCompletion(completion=completion, result=_validated(tool, completion.result))
+    delivery = ValidatedCompletion(completion=completion, result=_validated(tool, step, completion.result))
 
     if _part_undone_with(completion.key, step) is None and await _offer(client, delivery):
         return "applied"
@@ -226,16 +226,17 @@ async def _listed_saga_ids(client: Client, key: ParsedKey) -> set[str]:
     return {saga_id_of(run.id) async for run in client.list_workflows(query)}
 
 
-def _validated(tool: ToolSpec, result: JsonObject | None) -> JsonObject | None:
-    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it does not fit the tool."""
+def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) -> JsonObject | None:
+    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` unless it is a success."""
     if result is None:
         return None
     try:
         value = tool.result.model_validate_json(json.dumps(result), by_name=True)
-        if tool.restore is not None:
-            # This converts the result to the type that the tool's function returns, and raises if it does not fit.
-            tool.restore(value)
+        if tool.check_result is not None:
+            tool.check_result(step.call, recorded_args(tool, step.args), value)
         return result_payload(tool, value)
+    except ReturnedRefusal as refusal:
+        raise InvalidCompletion(f"this result is a refusal of {tool.name}: report the call as failed") from refusal
     except (ValueError, ToolError) as error:
         raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
 

@@ -73,13 +73,9 @@ _FOR_CUSTOMER = _IN_WORDS | {
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
 
-_OF_SAGA = (
-    ExpectedOutcome.CONFLICT,
-    ExpectedOutcome.UNAVAILABLE,
-    ExpectedOutcome.UNDO,
-    ExpectedOutcome.NOT_FOUND,
-    ExpectedOutcome.IRREVERSIBLE,
-)
+_LEFT_WHOLE = (ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE, ExpectedOutcome.NOT_FOUND)
+
+_OF_SAGA = (*_LEFT_WHOLE, ExpectedOutcome.UNDO, ExpectedOutcome.IRREVERSIBLE)
 """A saga has the first of these that one of its steps has. So one conflict leaves the whole saga alone."""
 
 
@@ -128,7 +124,7 @@ class SagaPreview(FrozenModel):
         id: The saga's id.
         user: On whose behalf it ran.
         summary: What it did.
-        money: What its undos return, in minor units by currency; empty if some of it may have been returned already.
+        money: What its undos return, in minor units by currency.
         steps: Its steps that are in effect, in the order of their undos.
         state: Its state after its revocation; None if the job has left it alone, and in a preview.
     """
@@ -165,7 +161,7 @@ class SagaPreview(FrozenModel):
     def deciding_steps(self) -> tuple[StepPreview, ...]:
         """The steps to show: all of them, or if the saga is left whole, only those that are the reason."""
         expected = self.prospect
-        if expected not in {ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE}:
+        if expected not in _LEFT_WHOLE:
             return self.steps
         return tuple(step for step in self.steps if step.prospect is expected)
 
@@ -274,13 +270,13 @@ class RevocationPredictor:
         own_touched: dict[str, None] = {}
         undone = _MutableProjectedState(ChainMap(own_values, self._values), ChainMap(own_touched, self._touched))
         steps: list[StepPreview] = []
-        money = saga.money
+        money = Counter(saga.money)
         for step, undo_preview in zip(saga.steps, undo_previews, strict=True):
             predicted = self._predict_step(step, undo_preview, undone)
             steps.append(predicted)
-            if step.moves_money and predicted.prospect in {ExpectedOutcome.GONE, ExpectedOutcome.NOT_FOUND}:
+            if step.captured and predicted.prospect is ExpectedOutcome.GONE:
                 # Say staff have refunded the payment. Nobody must be promised that money again.
-                money = {}
+                money -= Counter({step.captured.currency: step.captured.amount})
             if isinstance(undo_preview, UndoPreview) and predicted.prospect in {
                 ExpectedOutcome.UNDO,
                 ExpectedOutcome.UNCHECKED,

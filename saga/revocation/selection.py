@@ -18,6 +18,7 @@ from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
@@ -138,7 +139,7 @@ class SelectedStep(FrozenModel):
     changes: tuple[str, ...]
     uses: tuple[str, ...]
     lock_templates: tuple[str, ...] = ()
-    moves_money: bool = False
+    captured: Money | None = None
 
 
 class SelectedSaga(FrozenModel):
@@ -298,13 +299,9 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
         money=net_amounts(undoable, tools),
         four_eyes=record.four_eyes,
         thread=record.thread,
-        showed_no_change=all(map(_showed_no_change, in_effect)),
+        showed_no_change=all(step.showed_no_change for step in in_effect),
         steps=tuple(steps),
     )
-
-
-def _showed_no_change(step: RecordedStep) -> bool:
-    return step.snapshot is not None and (step.snapshot.changed_nothing or step.snapshot.showed_no_change)
 
 
 def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> SelectedStep:
@@ -315,6 +312,7 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
     locked = [short_digest(["lock", name]) for name in step.call.locks]
     returned_ids: list[JsonValue] = list(ids_in(step.result, declared_id_fields(step, tools)))
     created = list(references_in(returned_ids))[:_MOST_REFERENCES]
+    amount = amount_of(step, tools)
     return SelectedStep(
         no=step.no,
         tool=step.tool,
@@ -323,7 +321,7 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
         changes=(*locked, *created),
         uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
         lock_templates=_lock_templates_of(step, tools),
-        moves_money=amount_of(step, tools) is not None,
+        captured=amount if amount and tools.named(step.tool).money == "capture" else None,
     )
 
 

@@ -40,6 +40,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.serialization import EXACT_VALUE, difference
 from countermand.saga.model.types import JsonObject
+from countermand.tools.call import Call
 from countermand.tools.results import ResultSerializer, has_fields_as_dict
 
 _WRAPPED = "result"
@@ -137,6 +138,16 @@ class AnyResultSerializer(ResultSerializer):
             # The graph would continue without the tool's update of its state.
             return None
         return UntypedResult.model_validate({**_as_fields(found), EXACT_VALUE: [_FOUND, ""]})
+
+    @override
+    def add_to(self, call: Call, recorded: BaseModel | None) -> Call:
+        if recorded is not None and is_lost(recorded.model_dump()):
+            # In place of a lost result, ``undoable`` can read the fields of the call's object.
+            with suppress(ValidationError):
+                found = self._from_json(recorded.model_dump(exclude={EXACT_VALUE}))
+                if found is not None:
+                    return call.with_result(found)
+        return super().add_to(call, recorded)
 
     def _packed(self, value: object) -> list[str] | None:
         """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""

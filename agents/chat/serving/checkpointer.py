@@ -36,6 +36,7 @@ from langgraph.checkpoint.base import (
 )
 from typing_extensions import override
 
+from countermand.agents.chat.session_state import turn_id_of
 from countermand.agents.langgraph.calls.scope import TASK, CallScope
 from countermand.agents.langgraph.internals import TranscriptChannelConverter
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX
@@ -290,6 +291,7 @@ class RunStartPoint(NamedTuple):
         turn_no: That turn's number in its conversation.
         checkpoint_id: The checkpoint that the run starts from; empty for a new thread.
         continues: Whether an earlier run of the same turn has written that checkpoint.
+        unresolved_sagas: The earlier sagas whose rollback may have left effects.
     """
 
     thread: str
@@ -297,28 +299,30 @@ class RunStartPoint(NamedTuple):
     turn_no: int
     checkpoint_id: str
     continues: bool
+    unresolved_sagas: tuple[str, ...]
 
 
 class _TurnLineage(FrozenModel):
     """The turns on which a checkpoint builds: all up to ``turn_no``, except those that were rolled back or edited away.
 
-    If turn 5 starts from the checkpoint of turn 2, ``skipped`` gains the pair ``(2, 5)``, which stands for 3 and 4.
+    If turn 5 starts from the checkpoint of turn 2, it skips 3 and 4. But say turn 4 has failed after a payment that
+    can't be undone. A subgraph gets no notice of that, so it has to remember the turn, or it would pay again.
     """
 
     turn_no: int = 0
-    skipped: tuple[tuple[int, int], ...] = ()
+    skipped: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, saved: CheckpointTuple) -> Self:
         return cls.model_validate_json(saved.metadata.get(_LINEAGE, "{}"))
 
-    def continued_by(self, turn_no: int) -> "_TurnLineage":
-        gaps = [(self.turn_no, turn_no)] if turn_no > self.turn_no + 1 else []
-        return _TurnLineage(turn_no=turn_no, skipped=(*self.skipped, *gaps))
+    def continued_at(self, start: RunStartPoint) -> "_TurnLineage":
+        between = range(self.turn_no + 1, start.turn_no)
+        undone = [turn_no for turn_no in between if turn_id_of(start.thread, turn_no) not in start.unresolved_sagas]
+        return _TurnLineage(turn_no=start.turn_no, skipped=(*self.skipped, *undone))
 
     def includes(self, saved: CheckpointTuple) -> bool:
-        turn_no = self.of(saved).turn_no
-        return not any(before < turn_no < after for before, after in self.skipped)
+        return self.of(saved).turn_no not in self.skipped
 
 
 class TurnCheckpointer(ThreadedCheckpointer):
@@ -337,7 +341,7 @@ class TurnCheckpointer(ThreadedCheckpointer):
         self.head = start.checkpoint_id
         self._store = store
         self._start = start
-        self._lineage = _TurnLineage().continued_by(start.turn_no)
+        self._lineage = _TurnLineage().continued_at(start)
         self._barrier = barrier
         self._transcripts = TranscriptChannelConverter()
         self._written_namespaces: set[str] = set()
@@ -355,7 +359,7 @@ class TurnCheckpointer(ThreadedCheckpointer):
             # A turn has ended with this checkpoint, so no task has written anything after it.
             self._preloaded = load_checkpoint(self.serde, row, writes=[])
         if self._preloaded is not None:
-            self._lineage = _TurnLineage.of(self._preloaded).continued_by(self._start.turn_no)
+            self._lineage = _TurnLineage.of(self._preloaded).continued_at(self._start)
         return self._preloaded
 
     def has_outside_writer(self) -> bool:

@@ -315,7 +315,14 @@ class _ServedGraphRun:
         return await cache.for_tenant(self._tenant).checkpoint(self._thread, digest)
 
     def _checkpointer_at(self, checkpoint_id: str) -> TurnCheckpointer:
-        start = RunStartPoint(self._thread, self._given.name, self._turn.turn, checkpoint_id, self._served.continues)
+        start = RunStartPoint(
+            thread=self._thread,
+            turn=self._given.name,
+            turn_no=self._turn.turn,
+            checkpoint_id=checkpoint_id,
+            continues=self._served.continues,
+            unresolved_sagas=self._turn.unresolved_sagas,
+        )
         store = self._store
         # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
         if not isinstance(store, SqlCheckpointer) or self._runner.has_breakpoints:

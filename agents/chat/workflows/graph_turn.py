@@ -72,7 +72,6 @@ from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
     RISK,
-    UNDECLARED,
     ApplicationSagaInput,
     ClientRequest,
     EndRequest,
@@ -510,7 +509,6 @@ class GraphTurn(ApplicationSaga):
         report = self._saga.report()
         is_committed = report.state is SagaState.COMMITTED
         is_open = open_until is not None
-        has_effect = any(step.may_be_in_effect for step in self._saga.steps)
 
         messages = [*self._output.messages]
         # A run that was refused before any effect has nothing to undo, so the graph's own answer is enough.
@@ -539,7 +537,7 @@ class GraphTurn(ApplicationSaga):
             usage=self._models.usage,
             session_state=session_state,
             thread=thread,
-            no_effect=is_committed and not has_effect and not self._client_state.get(UNDECLARED),
+            no_effect=is_committed and not any(step.may_be_in_effect for step in self._saga.steps),
             amounts={} if turn.session else amounts_by_step(map(SagaStep.recorded, self._saga.steps)),
             open_until=open_until,
             messages=messages,

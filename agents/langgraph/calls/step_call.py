@@ -29,6 +29,7 @@ from countermand.agents.langgraph.approvals import (
     text_interrupt_for,
 )
 from countermand.agents.langgraph.calls import results
+from countermand.agents.langgraph.calls.parallel_calls import ParallelCallStatus
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult, ToolRunner
 from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolTraits
@@ -268,6 +269,8 @@ class StepCall:
             self._stop_run(reply.ended.report.state)
         if self._outer:
             return results.of_inner_call(self._invocation, attempt, reply)
+        if reply.result is None and attempt.refused:
+            self._report_refusal_to_siblings()
         if reply.result is None:
             # A hand-written tool node passes the error's text on to its model.
             reason = without_detail(reply.error) if self._by_model else reply.error
@@ -281,6 +284,12 @@ class StepCall:
             # The call had its effect. A graph that handles this error would take it for failed, and make another.
             transaction.fail(error)
             raise
+
+    def _report_refusal_to_siblings(self) -> None:
+        """Stop the calls that need this one. To LangChain's callbacks, a returned refusal looks like a result."""
+        run = self._invocation.run_manager
+        if slot := run and self._task.slots.pop(run.run_id, None):
+            slot.siblings.end(slot.call, ParallelCallStatus.FAILED)
 
     def for_caller(self, result: object) -> object:
         """Add a note for the model to a result that comes from an earlier call, as with ``once_per``."""

@@ -372,13 +372,18 @@ class EarlierSagas:
     policy_state: SessionPolicyState = field(default_factory=SessionPolicyState)
     residual_effects: ResidualEffects = field(default_factory=ResidualEffects)
     inherited_spending: InheritedSpending = field(default_factory=InheritedSpending)
+    _later_reports: list[SagaReport] = field(default_factory=list[SagaReport])
 
     def inherit(self, policy_state: SessionPolicyState) -> None:
         """Add what one more saga has spent and read."""
+        # Its state has the expenses of the sagas before it too, which may have been undone since.
+        for report in self._later_reports:
+            policy_state = policy_state.without_undone(report)
         self.policy_state = self.policy_state.merged(policy_state)
 
     def release_undone(self, report: SagaReport) -> None:
         """Subtract what a saga has undone from the thread's spending."""
+        self._later_reports.append(report)
         self.policy_state = self.policy_state.without_undone(report)
 
     def finish_run_of(self, stopped: TransactionResult) -> None:

@@ -18,7 +18,6 @@ LangGraph stores the results of the tasks in ``held_by``, which include the call
 use those again without making the call. ``call_log.py`` has an example.
 """
 
-import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -39,6 +38,7 @@ from countermand.agents.langgraph.task_positions import (
 )
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serialization import canonical
 from countermand.saga.model.types import FrozenModel, JsonObject, Text
 
 
@@ -438,8 +438,8 @@ class CallRecord(BaseModel):
 
 
 def fingerprint_of(args: JsonObject | None) -> str:
-    """The digest of a call's arguments; empty if they are invalid."""
-    return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
+    """The digest of a call's arguments, in which 20 equals 20.0; empty if they are invalid."""
+    return "" if args is None else digest(canonical(args).decode())[-24:]
 
 
 def digests_by_name(args: JsonObject) -> dict[str, str]:

@@ -61,7 +61,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import ANONYMOUS, EffectKind, Principal
 from countermand.saga.policy.limits import SessionPolicyState, StepExpense
 from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
+from countermand.saga.recovery.undo_saga import revocable, tools_for
 from countermand.saga.revocation.client import revoke
 from countermand.tools.registry import HOW_TO_REGISTER
 
@@ -224,7 +224,7 @@ class ForkHandler:
             begins another saga, where it would otherwise raise ``SagaRolledBack``.
         undone: The sagas that the fork has rolled back or revoked.
         notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
-        tools: The tools of the calls that remain although the fork undoes.
+        tools: The tools of the irreversible calls that remain although the fork undoes.
     """
 
     transaction: Transaction
@@ -357,13 +357,11 @@ class ForkHandler:
             )
             if ended is not None:
                 report = ended.report
-        if self.undoes and report.state in LASTING and lost == "all":
+        should_revoke = self.undoes and report.state in LASTING and lost == "all"
+        if should_revoke and await revocable(client, report.id):
             actor = f"customer:{self.principal.user or 'anonymous'}"
-            try:
-                return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED, scope=self.principal)
-            except NotRevocable:
-                # Say its order has shipped. Newer sagas may be revoked by now, so the fork continues, with a notice.
-                self.tools.update(step.tool for step, _ in await _in_effect(client, report.id))
+            # A conflict raises, and so protects the older sagas: one of them may have paid for what has shipped.
+            return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED, scope=self.principal)
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:

@@ -6,6 +6,7 @@ Both come before the commit and before the queued calls. Either one can keep the
 import asyncio
 import inspect
 from collections.abc import Awaitable
+from functools import partial
 
 from countermand.agents.langgraph.deduplication.refused_calls import replacements_in
 from countermand.agents.langgraph.options import CommitCheck
@@ -23,6 +24,7 @@ from countermand.saga.model.toolset import bound
 from countermand.saga.policy.limits import check_session
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.tools.adapters.saga_tool import reads_for_saga
+from countermand.tools.callbacks import call_for_future
 
 
 def session_limit(transaction: Transaction) -> Limit:
@@ -86,19 +88,20 @@ async def check_result(check: CommitCheck, state: object, transaction: Transacti
     decision = transaction.call_log.requested_outcome
     seconds = transaction.saga_client.start.lease.total_seconds()
     report = await _report_with_reused_steps(transaction)
+    run_check = partial(call_for_future, partial(check, state, report))
 
     async def awaited(verdict: Awaitable[bool]) -> bool:
         return await asyncio.wait_for(verdict, seconds)
 
     def in_sync_run() -> object:
         with bound(reads_for_saga, value=True):
-            verdict = check(state, report)
+            verdict = run_check()
             return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
 
     async def in_async_run() -> object:
         with bound(reads_for_saga, value=True):
             # A sync check must not block the application's event loop.
-            verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+            verdict = await asyncio.wait_for(asyncio.to_thread(run_check), seconds)
             return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
 
     # A thread can't be stopped, but the rollback need not wait for it.

@@ -13,6 +13,7 @@ A resume value can be delivered twice, too. The duplicate must not resume the ne
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass, replace
+from io import IOBase
 from typing import Any, NamedTuple, cast
 
 from langchain_core.messages import BaseMessage, convert_to_messages, message_to_dict, messages_from_dict
@@ -283,8 +284,17 @@ def _without_ids(value: object, name: object = None) -> object:
         case _ if is_dataclass(value):
             return _without_ids({field.name: getattr(value, field.name) for field in fields(value)})
         case _:
-            # pydantic would read an uploaded file to its end, and leave nothing for the graph.
-            return type(value).__name__ if isinstance(value, Iterator) else value
+            return _peeked(value) if isinstance(value, Iterator) else value
+
+
+def _peeked(iterator: Iterator[object]) -> object:
+    """What stands for an uploaded file or a generator. pydantic would consume it, and leave nothing for the graph."""
+    if not (isinstance(iterator, IOBase) and iterator.seekable() and iterator.readable()):
+        return type(iterator).__name__
+    position = iterator.tell()
+    content = iterator.read()
+    iterator.seek(position)
+    return content
 
 
 def _sorted(value: JsonValue) -> object:

@@ -51,7 +51,7 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.recovery.namespace import retention
-from countermand.saga.recovery.residuals_client import awaits_decision
+from countermand.saga.recovery.residuals_client import awaits_decision, latest_report
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.workflows.messages import ResumeState, TransactionResult
@@ -125,7 +125,8 @@ async def catch_up(transaction: Transaction, saga_ref: CheckpointSagaRef) -> tup
     just_committed = [report.id for report in news.values() if report.steps and report.state in LASTING]
     committed = [*saga_ref.committed, *just_committed][-REMEMBERED:]
     if committed:
-        for revoked in await revoked_among(client, committed):
+        for listed in await revoked_among(client, committed):
+            revoked = await latest_report(client, listed) if is_unresolved(listed) else listed
             news[revoked.id] = revoked
             if is_unresolved(revoked):
                 unresolved.append(revoked.id)

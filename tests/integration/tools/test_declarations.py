@@ -39,6 +39,7 @@ from countermand import (
     restorable,
 )
 from countermand.tools import ToolDeclarationError
+from tests.support.own_graphs import GO, Desk
 
 SOON = timedelta(milliseconds=50)
 
@@ -574,6 +575,7 @@ def test_a_revocation_does_not_report_a_moved_booking_as_undone(sagas: Counterma
     with Countermand(book, settings=sagas.settings, name=uuid.uuid4().hex) as calendar:
         with calendar.transaction() as saga:
             book("Monday")
+            book("Friday")
         days.remove("Monday")
         days.add("Tuesday")
 
@@ -713,3 +715,41 @@ def test_another_object_of_the_application_keeps_its_undo_context(sagas: Counter
         orders.revoke(saga.id, by="ada", reason="a mistake")
 
     assert rows == {"main": ["lamp"], "acme": []}
+
+
+def test_an_undo_that_raises_stop_iteration_is_retried(sagas: Countermand) -> None:
+    seats: set[str] = set()
+    listings = [["1A"], []]
+
+    @compensable(undo=lambda _: seats.remove(next(iter(listings.pop()))))
+    def book() -> None:
+        seats.add("1A")
+
+    rolled_back_after(sagas, book)
+
+    assert not seats
+
+
+def test_a_notice_names_an_update_although_all_its_responses_were_lost(sagas: Countermand) -> None:
+    ticket = {"id": "7", "what": "open"}
+
+    def write(call: Call) -> None:
+        ticket.update(call.value)
+        raise TimeoutError
+
+    @restorable(
+        read=lambda _: ticket,
+        write=write,
+        sets=lambda call: call.args,
+        undoable=lambda call: call.result["id"] == "7",
+        locks=uuid.uuid4().hex,
+    )
+    def set_status(what: str) -> dict[str, str]:
+        ticket["what"] = what
+        raise TimeoutError
+
+    agent = Desk().agent("set_status:closed", "book:car", tools=[set_status])
+    state = sagas.wrap(agent, on_rollback="return").invoke(GO)
+
+    assert ticket["what"] == "open"
+    assert "Undone: set status (closed)" in state["messages"][-1].text

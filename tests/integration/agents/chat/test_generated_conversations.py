@@ -116,3 +116,12 @@ async def test_a_conversation_knows_only_the_turns_that_it_builds_on(
             for action, pick in (*actions, ("order", 0)):
                 await getattr(customer, action)(pick % len(customer.orders))
                 assert desk.booked == sorted({order.item for order in customer.orders} - customer.revoked)
+
+
+def test_a_subagent_remembers_a_failed_turn_whose_effect_remains(sagas: Countermand) -> None:
+    desk = Desk(undoable=lambda _: False)  # pyright: ignore[reportUnknownLambdaType]
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        chat = own.chat(own.serve(graph_with_subagent(desk, None), name="desk"))
+        chat.say("flight car")
+
+        assert chat.say("hotel").text.split() == desk.booked == ["flight", "hotel"]

@@ -38,7 +38,14 @@ async def hasty_transfer(
     return Pending(reference="tr_1", deadline=deadline, poll_after=poll_after)
 
 
-SERVED = Toolset(SLOW_BANK, hasty_transfer)
+@compensable(undo=lambda _: None, refusals=[lambda call: call.result.receipt == 0])
+@tool(args_schema=Transfer)
+async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pending:
+    """A declined transfer has the receipt 0."""
+    return Pending(reference="tr_1", deadline=deadline)
+
+
+SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer)
 ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
 PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
 
@@ -192,3 +199,15 @@ async def test_a_script_continues_after_its_pending_call(saga_env: SagaEnv, scri
     await complete(saga_env.client, StepCompletion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
 
     assert ((await turn.result()).ending, BOOKS[turn.id].booked) == ("committed", ["seat", "room"])
+
+
+async def test_a_completion_with_a_declined_result_commits_nothing(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "judged_transfer")
+    key = (await order.awaited()).key
+
+    with pytest.raises(InvalidCompletion, match="report the call as failed"):
+        await order.report(key, status="done", result={"receipt": 0})
+    await order.report(key, status="failed")
+    await order.handle.result()
+
+    assert order.books.booked == []

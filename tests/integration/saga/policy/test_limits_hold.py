@@ -35,7 +35,7 @@ from countermand import (
     irreversible,
     read_only,
 )
-from countermand.operations import settled
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
@@ -152,6 +152,18 @@ async def test_a_purchase_counts_until_it_is_known_to_be_gone(
             assert not await next_order_commits()
         else:
             await until(next_order_commits)
+
+
+async def test_a_shipped_order_can_be_accepted_after_a_later_reservation_was_released(sagas: Countermand) -> None:
+    desk = Desk(price=one_euro, alternatives=[], undoable=lambda _: False)  # pyright: ignore[reportUnknownLambdaType]
+    policy = Policy(limits=Limits(day=Limit(count=5)))
+    async with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        with pytest.raises(SagaRolledBack) as stopped:
+            await shop.wrap(desk.agent("book:lamp", "book:car"), policy=policy, principal=new_tenant()).ainvoke(GO)
+        accept = ResidualDecision(step_no=2, choice=ResidualAction.ACCEPT, by="grace", reason="it has shipped")
+
+        assert (await decide(await shop.client(), stopped.value.report.id, accept)).settled
+    assert desk.booked == ["lamp"]
 
 
 def stopped_past_its_pivot(

@@ -157,3 +157,10 @@ def test_retry_after_may_be_a_date() -> None:
 
     assert delay is not None
     assert timedelta(minutes=1) < delay <= timedelta(minutes=2)
+
+
+def test_a_group_of_errors_is_transient_if_a_member_is_but_never_unsent() -> None:
+    outage = ExceptionGroup("a task group", [KeyError("id"), ConnectionRefusedError()])
+
+    assert (classify(outage), was_never_sent(outage, None)) == (FaultKind.UNANSWERED, False)
+    assert classify(ExceptionGroup("a task group", [KeyError("id")])) is FaultKind.UNRECOGNIZED

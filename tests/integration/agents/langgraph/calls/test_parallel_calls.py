@@ -185,3 +185,26 @@ def test_an_irreversible_call_waits_for_a_sibling_that_a_middleware_checks_slowl
     sagas.wrap(shop.agent(["pay:a", "announce:b"], middleware=[guardrail])).invoke(GO)
 
     assert shop.events == ["pay begins", "pay ends", "announce begins", "announce ends"]
+
+
+def test_a_returned_refusal_stops_the_next_call_of_a_hand_written_node(sagas: Countermand) -> None:
+    @compensable(undo=lambda _: None, refusals=[lambda call: call.result == "declined"])
+    def pay(what: str) -> str:
+        return what
+
+    shop = Shop()
+    tools = {"pay": pay, "ship": shop.tools[1]}
+
+    def think(state: Any) -> Any:
+        return {"messages": [Scripted(script=["pay:declined ship:lamp"]).invoke(state["messages"])]}
+
+    def act(state: Any) -> Any:
+        calls = state["messages"][-1].tool_calls
+        for call in calls:
+            with suppress(ToolRefused):
+                tools[call["name"]].invoke(call["args"])
+        return {"messages": [ToolMessage("tried", tool_call_id=call["id"]) for call in calls]}
+
+    sagas.wrap(chain(think, act, think), rollback="on_error").invoke(GO)
+
+    assert shop.events == []

@@ -451,7 +451,7 @@ def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
     holds()
 
 
-def test_an_edit_undoes_what_it_can_and_asks_before_it_replaces_the_rest(sagas: Countermand) -> None:
+def test_an_edit_under_a_daily_limit_undoes_nothing_before_a_shipped_order(sagas: Countermand) -> None:
     @compensable(
         undo=release,
         undoable=lambda call: call.result != "shipped",
@@ -465,13 +465,13 @@ def test_an_edit_undoes_what_it_can_and_asks_before_it_replaces_the_rest(sagas: 
     graph = create_agent(Obedient(script=()), [buy], checkpointer=InMemorySaver())
     with Countermand(buy, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
         chat = Chat(shop.wrap(graph, on_fork="undo", policy=Policy(limits=Limits(day=Limit(count=1000)))))
-        chat.say("buy:shipped")
-        chat.say("buy:desk")
+        for what in ("deposit", "shipped", "desk"):
+            chat.say(f"buy:{what}")
 
-        assert chat.edit("buy:shipped", "buy:sofa")["__interrupt__"]
+        with pytest.raises(CountermandError, match="can no longer be undone"):
+            chat.edit("buy:deposit", "buy:sofa")
 
-    assert held == ["shipped"]
-    assert "Still in effect: buy (shipped)" in chat.notices
+    assert held == ["deposit", "shipped"]
 
 
 def test_a_thread_of_plain_dicts_gets_its_notice_as_a_dict(sagas: Countermand, desk: Desk) -> None:

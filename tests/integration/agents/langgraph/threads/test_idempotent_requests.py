@@ -370,6 +370,9 @@ def test_a_key_leaves_an_uploaded_file_unread(sagas: Countermand, desk: Desk) ->
     def upload(file: io.StringIO) -> None:
         desk.book(file.read())
 
-    sagas.wrap(upload).invoke(io.StringIO("invoice"), {"configurable": {"idempotency_key": uuid.uuid4().hex}})
+    config: Any = {"configurable": {"idempotency_key": uuid.uuid4().hex}}
+    sagas.wrap(upload).invoke(io.StringIO("invoice"), config)
+    with pytest.raises(IdempotencyError):
+        sagas.wrap(upload).invoke(io.StringIO("receipt"), config)
 
     assert desk.booked == ["invoice"]
