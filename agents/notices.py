@@ -221,14 +221,14 @@ def _effects_by_list(
     """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
     calls_stay = report.state is SagaState.COMMITTED or keeps_calls(report)
     described = _describe_steps(steps, tools)
-    had_effect = {step.call.step_key for step in steps if step.result is not None and not step.showed_no_change}
+    updates = {step.call.step_key for step in steps if step.snapshot and step.result and not step.showed_no_change}
     list_names: dict[tuple[str, str], str] = {}
     unanswered: set[str] = set()
     for step in report.steps:
         if step.outcome is not CallOutcome.DONE:
             unanswered.add(step.key)
-        # An undo whose response was lost finds nothing when it is retried.
-        if step.was_undone or (step.verified and step.key in had_effect):
+        # A restore whose response was lost finds nothing when it is retried.
+        if step.was_undone or (step.verified and step.key in updates):
             list_names[step.key, step.tool] = "cancelled"
         elif calls_stay and _may_have_effect(step, tools):
             list_names[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"

@@ -153,9 +153,11 @@ def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
 
 def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
     """Return True if a reservation has to stay counted, because a purchase may remain despite the rollback."""
+    # Only a rollback's residuals are retried in the background, where the ledger has no ``failure``.
+    is_rollback = ledger.failure is not None or step.undo.retries is not None
     for purchase in _purchases_after(step, ledger.steps):
         # The saga is being rolled back, or has tried to undo that purchase alone.
-        should_be_gone = ledger.failure is not None or purchase.undo.status is not CompensationStatus.NONE
+        should_be_gone = is_rollback or purchase.undo.status is not CompensationStatus.NONE
         if should_be_gone and purchase.may_be_in_effect:
             return True
     return False
@@ -455,9 +457,11 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
 
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
-    """A purchase that keeps a reservation counted for now: it may still land, or its undo has not ended."""
+    """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
     for purchase in _purchases_after(step, steps):
-        if purchase.undo.status is CompensationStatus.PENDING or purchase.awaits_recheck:
+        is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
+        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted
+        if is_being_undone and not is_left:
             return purchase
     return None
 

@@ -111,11 +111,21 @@ def classify(error: BaseException, already_handled: BaseException | None = None)
         if _is_connect_failure(cause) or status == HTTPStatus.TOO_MANY_REQUESTS:
             is_only_request = _is_only_request(cause, chain[:position], chain[position + 1 :])
             return FaultKind.REJECTED if is_only_request else FaultKind.UNANSWERED
-        if _is_unanswered(cause):
+        if _is_unanswered(cause) or _has_transient_member(cause):
             return FaultKind.UNANSWERED
         if status is not None and status >= HTTPStatus.BAD_REQUEST and status not in _MAY_PASS:
             return FaultKind.PERMANENT
     return FaultKind.UNRECOGNIZED
+
+
+def _has_transient_member(error: BaseException) -> bool:
+    """Whether an error is a ``TaskGroup``'s, with an outage in it. Its other requests may have been sent."""
+    if not isinstance(error, ExceptionGroup):
+        return False
+    return any(
+        _is_unanswered(each) or status_of(each) == HTTPStatus.TOO_MANY_REQUESTS or _has_transient_member(each)
+        for each in cast("ExceptionGroup[Exception]", error).exceptions
+    )
 
 
 def _is_only_request(
@@ -179,10 +189,6 @@ def got_no_response(error: BaseException, already_handled: BaseException | None)
 def _is_unanswered(error: BaseException) -> bool:
     if isinstance(error, ToolUnavailable) or is_network_failure(error) or is_server_error(error):
         return True
-    if isinstance(error, ExceptionGroup):
-        # A ``TaskGroup`` has cancelled its other requests, so even a rejected one does not show that none was sent.
-        members = cast("ExceptionGroup[Exception]", error).exceptions
-        return any(_is_unanswered(each) or status_of(each) == HTTPStatus.TOO_MANY_REQUESTS for each in members)
     # An MCP adapter reports its own failure, not the server's response.
     return has_content_blocks(error) and error.__cause__ is not None
 

@@ -227,7 +227,7 @@ async def _listed_saga_ids(client: Client, key: ParsedKey) -> set[str]:
 
 
 def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) -> JsonObject | None:
-    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` unless it is a success."""
+    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it can't be a success."""
     if result is None:
         return None
     try:

@@ -73,10 +73,13 @@ _FOR_CUSTOMER = _IN_WORDS | {
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
 
-_LEFT_WHOLE = (ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE, ExpectedOutcome.NOT_FOUND)
+_LEFT_WHOLE = (ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE)
 
-_OF_SAGA = (*_LEFT_WHOLE, ExpectedOutcome.UNDO, ExpectedOutcome.IRREVERSIBLE)
-"""A saga has the first of these that one of its steps has. So one conflict leaves the whole saga alone."""
+_OF_SAGA = (*_LEFT_WHOLE, ExpectedOutcome.UNDO, ExpectedOutcome.NOT_FOUND, ExpectedOutcome.IRREVERSIBLE)
+"""A saga has the first of these that one of its steps has. So one conflict leaves the whole saga alone.
+
+A step that is not found does not, since a hold is also gone once the saga's own payment has used it.
+"""
 
 
 class StepPreview(FrozenModel):
@@ -274,7 +277,7 @@ class RevocationPredictor:
         for step, undo_preview in zip(saga.steps, undo_previews, strict=True):
             predicted = self._predict_step(step, undo_preview, undone)
             steps.append(predicted)
-            if step.captured and predicted.prospect is ExpectedOutcome.GONE:
+            if step.captured and predicted.prospect in {ExpectedOutcome.GONE, ExpectedOutcome.NOT_FOUND}:
                 # Say staff have refunded the payment. Nobody must be promised that money again.
                 money -= Counter({step.captured.currency: step.captured.amount})
             if isinstance(undo_preview, UndoPreview) and predicted.prospect in {

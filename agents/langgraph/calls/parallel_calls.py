@@ -199,7 +199,7 @@ class ParallelCallOrder:
             missing = [other for other in awaited if other.status is ParallelCallStatus.EXPECTED]
         for other in missing:
             if not other.was_made:
-                raise PolicyRefused("after", f"not run, since it has to follow {other.name}: call that first")
+                raise PolicyRefused("after", f"it has to follow {other.name}: call that first")
         return missing
 
     def _check_needs(self, call: ParallelCall) -> None:
@@ -208,7 +208,7 @@ class ParallelCallOrder:
         for other in needed:
             may_fail = other.tool is not None and other.tool.optional and not call.is_declared_after(other)
             if other.status is ParallelCallStatus.FAILED and not may_fail:
-                raise PolicyRefused("after", f"not run, since it depends on {other.name}, which has failed")
+                raise PolicyRefused("after", f"it depends on {other.name}, which has failed")
         for other in needed:
             if other.status is not ParallelCallStatus.PAUSED or other.interrupt is None:
                 continue

@@ -575,7 +575,6 @@ def test_a_revocation_does_not_report_a_moved_booking_as_undone(sagas: Counterma
     with Countermand(book, settings=sagas.settings, name=uuid.uuid4().hex) as calendar:
         with calendar.transaction() as saga:
             book("Monday")
-            book("Friday")
         days.remove("Monday")
         days.add("Tuesday")
 

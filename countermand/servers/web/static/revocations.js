@@ -152,7 +152,7 @@ function badgeOf(outcome) {
 }
 
 function card(saga) {
-  const isLeft = ["conflict", "unavailable", "not_found"].includes(saga.outcome);
+  const isLeft = ["conflict", "unavailable"].includes(saga.outcome);
   const steps = saga.steps.filter(({ prospect }) =>
     saga.state ? prospect === "irreversible" : !isLeft || prospect === saga.outcome,
   );

@@ -166,6 +166,35 @@ async def test_a_shipped_order_can_be_accepted_after_a_later_reservation_was_rel
     assert desk.booked == ["lamp"]
 
 
+async def test_a_refund_by_an_operator_frees_only_its_own_share_of_the_day(sagas: Countermand) -> None:
+    bought: list[str] = []
+    refunds = [True, False]
+
+    @irreversible(approval="never", price=one_euro, alternatives=[])
+    async def wire() -> None:
+        bought.append("wire")
+
+    @compensable(undo=lambda _: refunds.pop(), price=one_euro, alternatives=[])
+    async def rent() -> None:
+        bought.append("rent")
+
+    options: Any = {"policy": Policy(limits=Limits(day=Limit(count=2))), "principal": new_tenant()}
+    async with Countermand(wire, rent, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        async with shop.transaction(**options) as saga:
+            await wire()
+            await rent()
+        await shop.arevoke(saga.id, by="ada", reason="cancelled", scope=options["principal"])
+        await decide(await shop.client(), saga.id, ResidualDecision(step_no=4, choice=ResidualAction.RETRY, by="grace"))
+        await settled(await shop.client(), await shop.areport(saga.id))
+
+        for _ in range(2):
+            with suppress(SagaRolledBack):
+                async with shop.transaction(**options):
+                    await wire()
+
+    assert bought == ["wire", "rent", "wire"]
+
+
 def stopped_past_its_pivot(
     sagas: Countermand, desk: Desk, *rest: Any, books_again: bool = False, **options: Any
 ) -> tuple[Any, list[str]]:

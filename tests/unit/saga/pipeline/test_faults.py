@@ -164,3 +164,10 @@ def test_a_group_of_errors_is_transient_if_a_member_is_but_never_unsent() -> Non
 
     assert (classify(outage), was_never_sent(outage, None)) == (FaultKind.UNANSWERED, False)
     assert classify(ExceptionGroup("a task group", [KeyError("id")])) is FaultKind.UNRECOGNIZED
+
+
+def test_a_host_whose_addresses_all_refuse_has_got_no_request() -> None:
+    error = httpx.ConnectError("All connection attempts failed")
+    error.__cause__ = ExceptionGroup("anyio", [ConnectionRefusedError(), ConnectionRefusedError()])
+
+    assert classify(error) is FaultKind.REJECTED
