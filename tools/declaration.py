@@ -24,7 +24,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from countermand.saga.model.errors import BrokenCallback, ClassifiedFault, ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.pending import Pending, StillPending
@@ -137,10 +137,7 @@ def _with_results(tool: ToolSpec, classifier: OutcomeClassifier) -> ToolSpec:
     """Let a worker restore and judge a result that the tool's code has not just returned, such as a webhook's."""
 
     def check_result(step: StepContext, args: BaseModel, recorded: BaseModel) -> None:
-        call = call_of(args, step).with_result(classifier.results.restore(recorded))
-        # A webhook that says "done" may send fewer fields than ``success`` reads. Only a refusal contradicts it.
-        with suppress(ClassifiedFault):
-            classifier.check_result(call)
+        classifier.check_result(call_of(args, step).with_result(classifier.results.restore(recorded)))
 
     return replace(tool, restore=classifier.results.restore, check_result=check_result)
 

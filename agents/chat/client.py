@@ -231,6 +231,7 @@ class ChatClient:
             ToolNotServed: The graph uses a tool that the worker does not serve.
             IdempotencyError: Its user has used the key for another message in this session.
             MessageNotEditable: It is an edit that the session refuses.
+            SagaRolledBack: It is a repeat, and its saga was undone after its answer.
             AuditError: The database is unavailable, so the message was not sent.
         """
         ref = MessageRef(
@@ -248,6 +249,9 @@ class ChatClient:
                 await self._open_session(message.by)
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
             raise self._error_for(error.cause, idempotency_key or message.turn_id) from error
+        stored = await self._read_turn(ticket.turn) if ticket.is_repeat else None
+        if stored and stored.result:
+            await _check_not_undone(self.client, stored.result.saga)
         return ticket
 
     async def _open_session(self, user: str | None) -> None:
@@ -368,7 +372,6 @@ class ChatClient:
         """Wait for the turn's result.
 
         Raises:
-            SagaRolledBack: The ticket is that of a repeated message, and its saga was undone after its answer.
             TurnTerminated: Its saga or its session was terminated, or its conversation has expired.
         """
         if ticket.state is not TurnState.ENDED:
@@ -379,8 +382,6 @@ class ChatClient:
         _check_same_message(ticket, stored.message.turn_id)
         if stored.result is None:
             raise TurnTerminated(stored.failure)
-        if ticket.is_repeat and stored.saga_id:
-            await _check_not_undone(self.client, stored.result.saga)
         return stored.result
 
     async def _result_of_saga(self, ticket: AcceptedTurn) -> TurnResult:
@@ -428,7 +429,7 @@ async def _check_not_undone(client: Client, answered: SagaReport) -> None:
     with suppress(SagaNotFound):
         report = (await read_saga(client, answered.id)).as_report()
         if answered.state in in_effect and report.state not in in_effect:
-            raise SagaRolledBack(report)
+            raise SagaRolledBack(report.for_customer())
 
 
 def _check_same_message(ticket: AcceptedTurn, turn_id: str) -> None:

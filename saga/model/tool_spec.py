@@ -83,7 +83,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
         declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
-        check_result: Raises ``ToolError`` if a recorded result does not fit, or is one of the tool's ``refusals``.
+        check_result: Raises ``ToolError`` if ``success`` or ``refusals`` says that a recorded result is a failure.
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
         result_ids: The same for the paths in the result.

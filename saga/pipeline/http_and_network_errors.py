@@ -111,21 +111,11 @@ def classify(error: BaseException, already_handled: BaseException | None = None)
         if _is_connect_failure(cause) or status == HTTPStatus.TOO_MANY_REQUESTS:
             is_only_request = _is_only_request(cause, chain[:position], chain[position + 1 :])
             return FaultKind.REJECTED if is_only_request else FaultKind.UNANSWERED
-        if _is_unanswered(cause) or _has_transient_member(cause):
+        if _is_unanswered(cause):
             return FaultKind.UNANSWERED
         if status is not None and status >= HTTPStatus.BAD_REQUEST and status not in _MAY_PASS:
             return FaultKind.PERMANENT
     return FaultKind.UNRECOGNIZED
-
-
-def _has_transient_member(error: BaseException) -> bool:
-    """Whether an error is a ``TaskGroup``'s, with an outage in it. Its other requests may have been sent."""
-    if not isinstance(error, ExceptionGroup):
-        return False
-    return any(
-        _is_unanswered(each) or status_of(each) == HTTPStatus.TOO_MANY_REQUESTS or _has_transient_member(each)
-        for each in cast("ExceptionGroup[Exception]", error).exceptions
-    )
 
 
 def _is_only_request(
@@ -150,7 +140,9 @@ def _follows_failed_request(rejection: BaseException, earlier: Sequence[BaseExce
     for error in earlier:
         # A client's connect timeout wraps the socket's.
         is_own_timeout = isinstance(error, TimeoutError) and _is_instance(rejection, *_CONNECT_TIMEOUTS)
-        if is_own_timeout or _is_connect_failure(error) or status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
+        # For a host with several addresses, anyio groups the failures to connect.
+        has_no_connection = all(map(_is_connect_failure, _members_of(error) or [error]))
+        if is_own_timeout or has_no_connection or status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
             continue
         if _is_unanswered(error):
             return True
@@ -189,6 +181,9 @@ def got_no_response(error: BaseException, already_handled: BaseException | None)
 def _is_unanswered(error: BaseException) -> bool:
     if isinstance(error, ToolUnavailable) or is_network_failure(error) or is_server_error(error):
         return True
+    # A ``TaskGroup`` has cancelled its other requests, so even a rejected one does not show that none was sent.
+    if any(_is_unanswered(each) or status_of(each) == HTTPStatus.TOO_MANY_REQUESTS for each in _members_of(error)):
+        return True
     # An MCP adapter reports its own failure, not the server's response.
     return has_content_blocks(error) and error.__cause__ is not None
 
@@ -212,6 +207,10 @@ def _is_instance(value: object, *paths: str) -> bool:
         if kind is not None and isinstance(value, kind):
             return True
     return False
+
+
+def _members_of(error: BaseException) -> Sequence[BaseException]:
+    return cast("ExceptionGroup[Exception]", error).exceptions if isinstance(error, ExceptionGroup) else ()
 
 
 def is_tool_exception(error: BaseException) -> bool:

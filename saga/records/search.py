@@ -17,7 +17,7 @@ from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.exception_formatting import as_title
-from countermand.saga.model.masking import masked
+from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.serialization import kind_of
@@ -228,9 +228,10 @@ def _default_summary(step: RecordedStep) -> str:
 
     A call that has only ids shows those, so that a person who confirms its undo can tell it from others.
     """
-    values = [*islice(_short_values(step.args), _VALUES_PER_CALL)]
+    args = {name: masked_json(value, name) for name, value in step.args.items()}
+    values = [*islice(_short_values(args), _VALUES_PER_CALL)]
     if not values:
-        values = [*islice(_short_values([*step.args.values()]), _VALUES_PER_CALL)]
+        values = [*islice(_short_values([*args.values()]), _VALUES_PER_CALL)]
     title = as_title(step.tool)
     if not values:
         return title

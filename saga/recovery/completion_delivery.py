@@ -44,7 +44,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted, wait_until_lists_are_current
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import DELIVER_COMPLETION, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
-from countermand.saga.model.errors import CountermandError, ReturnedRefusal, ToolError
+from countermand.saga.model.errors import CountermandError, ReturnedRefusal, ToolError, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
 from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
@@ -232,11 +232,17 @@ def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) ->
         return None
     try:
         value = tool.result.model_validate_json(json.dumps(result), by_name=True)
-        if tool.check_result is not None:
+        if tool.restore is not None:
+            # This converts the result to the type that the tool's function returns, and raises if it does not fit.
+            tool.restore(value)
+        # Once the step was undone, rejecting a result could leave a late payment without its refund.
+        if tool.check_result is not None and step.compensation is CompensationStatus.NONE:
             tool.check_result(step.call, recorded_args(tool, step.args), value)
         return result_payload(tool, value)
-    except ReturnedRefusal as refusal:
-        raise InvalidCompletion(f"this result is a refusal of {tool.name}: report the call as failed") from refusal
+    except (ReturnedRefusal, ToolUnavailable) as failure:
+        raise InvalidCompletion(
+            f"this result is not a success of {tool.name}: correct it, or report the call as failed"
+        ) from failure
     except (ValueError, ToolError) as error:
         raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
 

@@ -40,7 +40,8 @@ class _ScriptArguments(BaseModel):
         max_length=20_000,
         description=(
             "Python. Your tools are functions: call them with keyword arguments, and they return their results as "
-            "JSON values. A refused call raises RuntimeError. The last line's value is the script's result."
+            "JSON values. A refused call raises RuntimeError. The last line's value is the script's result. "
+            "Its clock and its random numbers are fixed, so get dates and ids from your tools."
         ),
     )
 

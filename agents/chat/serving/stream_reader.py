@@ -12,6 +12,8 @@ from typing import Any, cast
 from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
 
+from countermand.agents.langgraph.transaction.rollback_notices import last_turn, unanswered_calls
+
 _Namespace = tuple[str, ...]
 """The path of a subgraph."""
 
@@ -31,15 +33,19 @@ class GraphStreamReader:
     interrupts: list[Interrupt] = field(default_factory=list[Interrupt])
     _in_conversation: set[_Namespace] = field(default_factory=lambda: {_OUTERMOST})
     _last_message_id: str | None = None
+    _runs_tools: bool = False
 
     def take(self, namespace: _Namespace, mode: str, chunk: Any) -> str:  # noqa: ANN401 - its form depends on the mode
         """Record a chunk, and return any text in it that is for the user."""
         if mode == "values":
             self._take_state(namespace, chunk)
+            messages = self.values.get("messages", ())
+            self._runs_tools = bool(unanswered_calls(messages[last_turn(messages) :]))
         # A subgraph's interrupt is reported again by the outermost graph.
         elif mode == "updates" and namespace == _OUTERMOST:
             self.interrupts += chunk.get("__interrupt__", ())
-        elif mode == "messages" and namespace in self._in_conversation:
+        # A tool may ask a model about data that its user must not see.
+        elif mode == "messages" and namespace in self._in_conversation and not self._runs_tools:
             message, metadata = chunk
             # LangChain marks the model calls that its middleware makes for itself, as for a summary.
             if isinstance(message, AIMessage) and "lc_source" not in metadata:

@@ -370,6 +370,8 @@ class ChatSession:
         if edit := self._queue[0].edit:
             # The edited turn and all later ones are withdrawn. The client has undone their sagas, also an open one.
             del self._kept_turns[self._kept_turns.index(edit.turn) :]
+            # A late copy of a withdrawn message must not be tried again.
+            self._rolled_back.intersection_update(self._kept_turns)
             self._open_saga = None
         request = self._request()
 

@@ -131,12 +131,16 @@ class SagaView(FrozenModel):
             return as_json(self)
         cause = self.cause.for_customer(self.transaction or self.id) if self.cause else None
         residuals = tuple(residual.for_customer() for residual in self.residuals)
-        # A tool's own refusal, such as "sold out", is meant for the user. Any other message may be an exception's.
-        steps = tuple(
-            step.model_copy(update={"message": without_json(step.message) if step.refused else ""})
-            for step in self.steps
-        )
+        steps = tuple(map(_for_customer, self.steps))
         return as_json(self.model_copy(update={"cause": cause, "residuals": residuals, "steps": steps}))
+
+
+def _for_customer(step: StepView) -> StepView:
+    # A tool's own refusal, such as "sold out", is meant for the user. Any other message may be an exception's.
+    message = without_json(step.message) if step.refused else ""
+    # The values that a call would overwrite are for its approver, and may be another customer's.
+    approval = step.approval and step.approval.model_copy(update={"args": step.args, "current": None})
+    return step.model_copy(update={"message": message, "approval": approval})
 
 
 def step_views(

@@ -137,7 +137,7 @@ async def _open_envelope(server: SMTP, *, sender: str, to: str) -> None:
     except SMTPAuthenticationError:
         # The error is not quoted, because some servers repeat the credentials in it.
         raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
-    except (SMTPException, OSError) as error:
+    except (SMTPException, OSError, UnicodeError) as error:
         raise ToolRefused(f"not sent: {error}") from None
 
 

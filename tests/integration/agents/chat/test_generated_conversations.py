@@ -58,6 +58,7 @@ class Customer:
     sagas: Countermand
     chat: ChatClient
     orders: list[Order] = field(default_factory=list[Order])
+    failures: dict[str, TurnResult] = field(default_factory=dict[str, TurnResult])
     revoked: set[str] = field(default_factory=set[str])
 
     async def order(self, _index: int) -> None:
@@ -65,7 +66,9 @@ class Customer:
         self._add(Order(item, await self._say(item)))
 
     async def fail(self, _index: int) -> None:
-        assert (await self._say("flight car")).ending == "compensated"
+        text = f"{uuid.uuid4().hex[:8]} car"
+        self.failures[text] = await self._say(text)
+        assert self.failures[text].ending == "compensated"
 
     async def edit(self, index: int) -> None:
         item = uuid.uuid4().hex[:8]
@@ -73,6 +76,9 @@ class Customer:
         ticket = await editing.send(SendMessageRequest(text=item), actor="user")
         del self.orders[index:]
         self._add(Order(item, await self.chat.result(ticket), is_edit=True))
+        for text, failure in self.failures.items():
+            if failure.turn > editing.edit.turn:
+                assert await self._say(text) == failure, "a withdrawn message has run again"
 
     async def revoke(self, index: int) -> None:
         order = self.orders[index]

@@ -38,7 +38,7 @@ async def hasty_transfer(
     return Pending(reference="tr_1", deadline=deadline, poll_after=poll_after)
 
 
-@compensable(undo=lambda _: None, refusals=[lambda call: call.result.receipt == 0])
+@compensable(undo=lambda _: None, success=lambda call: call.result.receipt > 0)
 @tool(args_schema=Transfer)
 async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pending:
     """A declined transfer has the receipt 0."""

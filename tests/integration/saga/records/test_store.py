@@ -75,6 +75,12 @@ def test_a_summary_shows_the_ids_of_a_call_that_has_nothing_else() -> None:
     assert contents_of("a", SagaState.COMMITTED, [step], Toolset()).summary == "Book flight: 3"
 
 
+def test_a_summary_masks_an_argument_by_its_name() -> None:
+    step = booking("a").steps[0].model_copy(update={"args": {"new_password": "Sunflower42"}})
+
+    assert contents_of("a", SagaState.COMMITTED, [step], Toolset()).summary == "Book flight: [secret left out]"
+
+
 def test_a_summary_counts_the_calls_that_differ_only_in_their_ids() -> None:
     steps = [*booking("a").steps, *booking("b").steps]
 

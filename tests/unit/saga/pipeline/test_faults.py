@@ -166,8 +166,11 @@ def test_a_group_of_errors_is_transient_if_a_member_is_but_never_unsent() -> Non
     assert classify(ExceptionGroup("a task group", [KeyError("id")])) is FaultKind.UNRECOGNIZED
 
 
-def test_a_host_whose_addresses_all_refuse_has_got_no_request() -> None:
+@pytest.mark.parametrize(
+    ("other", "kind"), [(ConnectionRefusedError(), FaultKind.REJECTED), (TimeoutError(), FaultKind.UNANSWERED)]
+)
+def test_no_request_was_sent_only_if_all_of_a_group_got_no_connection(other: Exception, kind: FaultKind) -> None:
     error = httpx.ConnectError("All connection attempts failed")
-    error.__cause__ = ExceptionGroup("anyio", [ConnectionRefusedError(), ConnectionRefusedError()])
+    error.__cause__ = ExceptionGroup("anyio", [ConnectionRefusedError(), other])
 
-    assert classify(error) is FaultKind.REJECTED
+    assert classify(error) is kind
