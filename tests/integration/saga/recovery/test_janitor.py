@@ -32,6 +32,8 @@ async def schedule_without_runs(env: DemoEnv, every: timedelta) -> None:
     schedule = (await janitor.describe()).schedule
     tomorrow = replace(schedule.spec, start_at=datetime.now(UTC) + timedelta(days=1))
     await janitor.update(lambda _: ScheduleUpdate(replace(schedule, spec=tomorrow)))
+    # Temporal applies an update later, and it can overwrite a pause that follows at once. A read waits for it.
+    await janitor.describe()
 
 
 async def lose_an_order(env: DemoEnv) -> None:
