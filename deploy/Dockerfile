@@ -6,7 +6,7 @@ FROM python:${PYTHON}-slim AS dependencies
 ENV PATH=/opt/countermand/bin:$PATH \
     PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY requirements/image.txt /opt/
-RUN python -m venv /opt/countermand && pip install --no-cache-dir --require-hashes -r /opt/image.txt
+RUN python -m venv /opt/countermand && pip install --no-cache-dir --no-deps --require-hashes -r /opt/image.txt
 
 # A stage of its own, so that no layer of the image has the application's secrets.
 FROM dependencies AS sources
