@@ -199,7 +199,7 @@ class LockRow(LogTables):
 
 
 class HiddenEffectRow(LogTables):
-    """The time until which a lookup may miss the effect of a call that has released a probe lock."""
+    """The time until which the former holder of a lock may have an effect that nobody sees yet."""
 
     __tablename__ = "saga_hidden_effects"
 

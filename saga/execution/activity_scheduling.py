@@ -41,6 +41,7 @@ from countermand.saga.model.activity_inputs import (
     undo_activity_name,
     undoable_name,
 )
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import (
     FIRST_RETRY_PAUSE,
     HEARTBEAT_TIMEOUT,
@@ -71,6 +72,9 @@ _MIN_HEARTBEAT_TIMEOUT = timedelta(seconds=10)
 
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
+
+_UNDO_BACKOFF = Backoff(0.5)
+"""The pauses between those retries."""
 
 
 @dataclass(frozen=True)
@@ -400,16 +404,46 @@ async def call_undo(
     if step.undo.recheck:
         activity_id += ":check"
 
-    undo = partial(
-        workflow.execute_activity,
-        undo_activity_name(step.tool),
-        _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
-        result_type=UndoOutput,
-        activity_id=activity_id,
-        summary=f"undo of step {step.no}, {step.tool.name}",
-        **_undo_limits(step, is_single_attempt=attempt is not None),
-    )
-    return cast("UndoOutput", await _preferring_caller(step, undo))
+    async def send(only_attempt: int | None) -> UndoOutput:
+        undo = partial(
+            workflow.execute_activity,
+            undo_activity_name(step.tool),
+            _undo_input(step, only_attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
+            result_type=UndoOutput,
+            activity_id=activity_id,
+            summary=f"undo of step {step.no}, {step.tool.name}",
+            **_undo_limits(step, is_single_attempt=only_attempt is not None),
+        )
+        return cast("UndoOutput", await _preferring_caller(step, undo))
+
+    if not step.tool.undo_needs_locks:
+        return await send(attempt)
+    return await _recording_unanswered(step, send, first=attempt or 1, last=attempt or UNDO_ATTEMPTS)
+
+
+async def _recording_unanswered(
+    step: SagaStep, send: Callable[[int], Awaitable[UndoOutput]], *, first: int, last: int
+) -> UndoOutput:
+    """Make the attempts at an undo one by one, since Temporal's own retries would hide that one got no response.
+
+    Say "empty the cart" times out, and its retry succeeds. The first request may still arrive, and empty the cart of
+    the customer's next order. So the cart stays locked for that long (``StepLocks.release``).
+    """
+    deadline = workflow.now() + _CALLER_WAITS
+    attempt = first
+    while True:
+        try:
+            return await send(attempt)
+        except ActivityError as error:
+            kind = fault_kind_of(error)
+            if kind in {FaultKind.UNANSWERED, FaultKind.UNRECOGNIZED}:
+                still_running = step.tool.undo_timeout if missed_heartbeat(error) else timedelta()
+                step.undo.record_unanswered_attempt(still_running + step.tool.late_window(step.call))
+            pause = getattr(error.cause, "next_retry_delay", None) or _UNDO_BACKOFF.after_retries(attempt - first)
+            if kind is FaultKind.PERMANENT or attempt == last or workflow.now() + pause > deadline:
+                raise
+        await workflow.sleep(pause, summary=f"retries the undo of step {step.no}")
+        attempt += 1
 
 
 async def call_undoable(step: SagaStep, *, is_single_attempt: bool) -> None:
@@ -430,7 +464,7 @@ def _undo_limits(step: SagaStep, *, is_single_attempt: bool) -> dict[str, Any]:
         "start_to_close_timeout": step.tool.undo_timeout + step.tool.rate_wait,
         "schedule_to_close_timeout": None if is_single_attempt else step.tool.undo_timeout + _CALLER_WAITS,
         "heartbeat_timeout": HEARTBEAT_TIMEOUT,
-        "retry_policy": _retries(1 if is_single_attempt else UNDO_ATTEMPTS, first_pause=timedelta(seconds=0.5)),
+        "retry_policy": _retries(1 if is_single_attempt else UNDO_ATTEMPTS, first_pause=_UNDO_BACKOFF.after_retries(0)),
         "cancellation_type": _WAIT,
     }
 

@@ -389,7 +389,8 @@ class ForwardRecovery:
         try:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)
-            return step.undo.status is not CompensationStatus.FAILED
+            # A late copy of the undo would remove the effect of the resend.
+            return step.undo.status is not CompensationStatus.FAILED and step.undo.lands_until is None
         finally:
             step.record_undone_part()
 

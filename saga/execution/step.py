@@ -113,6 +113,7 @@ class SagaStep:
                 evidence=recorded.evidence,
                 recheck=recorded.check,
                 watched_since=recorded.watched_since,
+                lands_until=recorded.undo_lands_until,
                 reverted_at=recorded.failed_undo,
                 conflict=recorded.conflict,
                 vouched_by=recorded.vouched_by,
@@ -137,6 +138,7 @@ class SagaStep:
             evidence=self.undo.evidence,
             check=self.undo.recheck,
             watched_since=self.undo.watched_since,
+            undo_lands_until=self.undo.lands_until,
             message=self.undo.error,
             failed_undo=self.undo.reverted_at,
             left_out=self.payload_ref,
@@ -383,7 +385,7 @@ class SagaStep:
 
     def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
-        self.undo = UndoState(reverted_at=self.undo.reverted_at)
+        self.undo = UndoState(reverted_at=self.undo.reverted_at, lands_until=self.undo.lands_until)
         self.stop_polling()
 
     def resend_for_undo(self, *, on_any_worker: bool) -> None:

@@ -135,8 +135,8 @@ class StepLocks:
             used: The part of ``within`` that the call has spent waiting in its own process.
 
         Raises:
-            ToolBusy: One other saga has kept a lock for ``within``, this saga has to give way in a deadlock, or the
-                database is unavailable.
+            ToolBusy: One other saga has kept a lock for ``within``, an earlier holder's undo may land for longer than
+                that, this saga has to give way in a deadlock, or the database is unavailable.
         """
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
@@ -148,7 +148,7 @@ class StepLocks:
 
         request = _request_for(call, names, within).model_copy(update={"waited": used})
         try:
-            await self._wait(request, call)
+            await _outwait_late_undo(await self._wait(request, call), within - used)
         except (ToolBusy, asyncio.CancelledError):
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
             # and fails. A release by step would also free the locks that the saga itself took, before their undo.
@@ -158,12 +158,20 @@ class StepLocks:
         self._released.difference_update(wanted)
 
     def release(self, steps: Iterable[SagaStep]) -> None:
-        """Release the locks of some steps, whichever workflow took them, or withdraw their requests."""
+        """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
+
+        If an undo's request may still land, the release says until when, and the next holder waits for that.
+        """
         locking = [step for step in steps if step.call.locks and step not in self._released]
+        if not locking:
+            return
+        hidden_until = {name: until for step in locking if (until := step.undo.lands_until) for name in step.call.locks}
         self._released.update(locking)
         self._held.difference_update(locking)
-        if locking:
-            self._send_release(LockRelease(keys=tuple(step.call.step_id for step in locking), at=workflow.now()))
+        # The saga's own earlier undos have to wait too, so they ask for those locks again.
+        self._held = {step for step in self._held if hidden_until.keys().isdisjoint(step.call.locks)}
+        keys = tuple(step.call.step_id for step in locking)
+        self._send_release(LockRelease(keys=keys, at=workflow.now(), hidden_until=hidden_until))
 
     def wants_probe_lock(self, name: str) -> bool:
         """Whether a step of this workflow holds a probe lock, or waits for it."""
@@ -324,6 +332,15 @@ def _check_granted(response: LockResponse, call: StepContext, within: timedelta)
     if response.state == "waiting":
         raise ToolBusy.timed_out(response.lock, within)
     raise ToolBusy.deadlocked(response.lock)
+
+
+async def _outwait_late_undo(grant: LockResponse, within: timedelta) -> None:
+    """Wait until no undo of an earlier holder can land any more. Raises ``ToolBusy`` if that takes over ``within``."""
+    if grant.left <= timedelta():
+        return
+    if grant.left > within:
+        raise ToolBusy.after_unanswered_undo(grant.left)
+    await workflow.sleep(grant.left, summary="an earlier undo may still land")
 
 
 async def _release(release: LockRelease) -> None:

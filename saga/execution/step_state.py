@@ -334,6 +334,7 @@ class UndoState:
         evidence: What the latest undo showed. With ``doubtful``, the effect may only be invisible so far.
         recheck: The latest recheck that started since the undo.
         watched_since: When the watch for a late or invisible effect started.
+        lands_until: Until when the request of an unanswered attempt may arrive, if the undo needs its locks for that.
         reverted_at: When the provider reverted an earlier undo.
         keeps_effect: The saga keeps its finished calls, so the step is neither undone nor a residual.
         conflict: Another party's change, which the latest undo left alone.
@@ -350,6 +351,7 @@ class UndoState:
     evidence: UndoEvidence = "returned"
     recheck: UndoRecheck | None = None
     watched_since: datetime | None = None
+    lands_until: datetime | None = None
     reverted_at: datetime | None = None
     keeps_effect: bool = False
     conflict: Conflict | None = None
@@ -407,6 +409,10 @@ class UndoState:
         """Forget what the previous attempt found."""
         self.evidence = "returned"
         self.conflict = None
+
+    def record_unanswered_attempt(self, lands_within: timedelta) -> None:
+        """Record that a request may still reach the provider, even after a retry has succeeded."""
+        self.lands_until = workflow.now() + lands_within
 
     def succeed(self, *, effective: bool, evidence: UndoEvidence) -> None:
         """Record that the undo finished, and whether it found an effect to remove."""

@@ -92,6 +92,9 @@ class RecordedStep(FrozenModel):
         exclude_if=lambda since: since is None,
         description="Only handed over: a step that is read from a history is watched from the start again.",
     )
+    undo_lands_until: datetime | None = Field(
+        default=None, exclude_if=lambda until: until is None, description="Only handed over, like ``watched_since``."
+    )
     evidence: UndoEvidence = "returned"
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     undo_no: int | None = None

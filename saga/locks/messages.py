@@ -47,7 +47,8 @@ class LockRelease(FrozenModel):
     """Releases the locks of some requests or steps, named by their ids.
 
     Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
-    ``hidden_until`` says, by the name of a probe lock, until when a lookup may miss the holder's effect.
+    ``hidden_until`` says, by the name of a lock, until when the holder may have an effect that nobody sees yet: for a
+    probe lock that of its call, and for any other that of its undo.
     """
 
     keys: tuple[str, ...]
@@ -60,10 +61,10 @@ class LockResponse(FrozenModel):
 
     Attributes:
         state: ``unanswered`` until the database has responded, and while it is unavailable.
-        hidden_until: In a grant, until when a lookup may miss the effect of an earlier holder.
+        hidden_until: In a grant, until when an earlier holder may have an effect that nobody sees yet.
         same_user: Whether ``behind`` acts for the same user, who may then see its id.
         ahead: How many requests are ahead of it.
-        left: How long it may still wait.
+        left: How long it may still wait; in a grant, the time until ``hidden_until``.
     """
 
     state: Literal["granted", "waiting", "deadlocked", "unanswered"]

@@ -88,8 +88,8 @@ class LockTable:
         blockers = [queue[0] for queue in queues.values() if queue[0].owner != request.owner]
         if not blockers:
             self._store(request, added, waits_until=None)
-            hidden_until = self._hidden_until(names) if request.hidden_for else None
-            return LockResponse(state="granted", hidden_until=hidden_until), ()
+            hidden_until = self._hidden_until(names)
+            return LockResponse(state="granted", hidden_until=hidden_until, left=(hidden_until or now) - now), ()
 
         deadline = _deadline_of(request, blockers)
         self._store(request, added, waits_until=microseconds(deadline))

@@ -77,6 +77,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         preview: Looks at what the undo of a committed call would find, and changes nothing.
         tracking: Set if the tool is restorable.
         is_restorable: Whether the saga records the object's value before the call, and the undo writes that back.
+        is_versioned: Whether the provider rejects that write if the object has changed since the undo has read it.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_id: Whether the undo names the effect by an id that no other effect will have.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
@@ -113,6 +114,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     preview: Callable[[StepContext, ArgsT], Awaitable[UndoPreview]] | None = field(default=None, repr=False)
     tracking: SnapshotReaders | None = field(default=None, repr=False)
     is_restorable: bool = False
+    is_versioned: bool = False
     probe_by: ProbeBy | None = None
     undoes_by_key: bool = False
     undoes_by_id: bool = False
@@ -213,6 +215,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         "Remove the lamp from the cart" could hit the lamp that the customer has added since.
         """
         return self.undoes_by_key or self.undoes_by_id or self.undoes_by_reference
+
+    @property
+    def undo_needs_locks(self) -> bool:
+        """Whether only its locks keep an undo from hitting a later call's effect, also if its request arrives late."""
+        return bool(self.locks) and not self.undo_names_effect and not self.is_versioned
 
     @property
     def fenced(self) -> bool:

@@ -74,6 +74,7 @@ def with_restore(
         preview=restorer.preview,
         # The saga runs ``before`` ahead of each call, and can then undo the call without its result.
         is_restorable=True,
+        is_versioned=bool(options.get("version")),
         resumes=True,
         tracking=SnapshotReaders(
             before=restorer.before,

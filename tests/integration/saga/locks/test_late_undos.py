@@ -1,0 +1,134 @@
+"""An undo's request that got no response may arrive after its retry, and must then hit no later effect."""
+
+import uuid
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, SagaState, ToolRefused, compensable, restorable
+from countermand.operations import settled
+
+HOUR = timedelta(hours=1)
+PROMPT = timedelta(milliseconds=100)
+
+
+@dataclass
+class Cart:
+    """A provider without keys. Its first undo fails with ``fault``; after a timeout, that request is still under way."""
+
+    fault: Exception = field(default_factory=TimeoutError)
+    fields: dict[str, str] = field(default_factory=lambda: {"item": "nothing"})
+    undos: int = 0
+    lock: str = field(default_factory=lambda: uuid.uuid4().hex)
+    in_transit: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
+
+    def put(self, item: str) -> str:
+        self.fields["item"] = item
+        return item
+
+    def write(self, fields: dict[str, str]) -> None:
+        self.undos += 1
+        if self.undos > 1:
+            self.fields.update(fields)
+            return
+        if isinstance(self.fault, TimeoutError):
+            self.in_transit.append(fields)
+        raise self.fault
+
+    def drain(self) -> None:
+        while self.in_transit:
+            self.fields.update(self.in_transit.pop())
+
+    def compensable(self, **options: Any) -> Any:
+        return compensable(undo=lambda _: self.write({"item": "nothing"}), locks=self.lock, **options)(self.put)
+
+    def restorable(self, **options: Any) -> Any:
+        def write(call: Call) -> None:
+            self.write(call.value)
+
+        return restorable(read=lambda _: dict(self.fields), write=write, locks=self.lock, **options)(self.put)
+
+
+KINDS = pytest.mark.parametrize("declare", [Cart.compensable, Cart.restorable])
+
+
+@pytest.fixture
+async def on_loopback(sagas: Countermand) -> AsyncGenerator[Countermand]:
+    """An application whose network retransmits nothing, so that only a tool's own delays count."""
+    settings = sagas.settings.model_copy(update={"retransmission_seconds": 0})
+    async with Countermand(name=uuid.uuid4().hex, settings=settings) as started:
+        yield started
+
+
+def roll_back(sagas: Countermand, put: Any, *items: str) -> SagaReport:
+    def run() -> None:
+        with sagas.transaction():
+            for item in items:
+                put(item)
+            raise LookupError
+
+    with pytest.raises(SagaRolledBack) as raised:
+        run()
+    return raised.value.report
+
+
+@KINDS
+async def test_the_next_order_is_refused_while_the_request_may_land(
+    on_loopback: Countermand, declare: Callable[..., Any]
+) -> None:
+    cart = Cart()
+    put = declare(cart, lands_within=HOUR)
+    report = roll_back(on_loopback, put, "lamp")
+
+    with on_loopback.transaction(rollback="on_error"), pytest.raises(ToolRefused, match=r"try again in 3\d{3} s"):
+        put("desk")
+    cart.drain()
+
+    assert (report.state, cart.fields) == (SagaState.COMPENSATED, {"item": "nothing"})
+
+
+@KINDS
+async def test_the_next_order_waits_for_a_short_delay(on_loopback: Countermand, declare: Callable[..., Any]) -> None:
+    cart = Cart()
+    put = declare(cart, lands_within=timedelta(seconds=1), visible_within=PROMPT)
+    roll_back(on_loopback, put, "lamp")
+
+    with on_loopback.transaction():
+        put("desk")
+
+    assert cart.fields == {"item": "desk"}
+
+
+async def test_an_earlier_undo_of_the_same_object_waits_too(on_loopback: Countermand) -> None:
+    cart = Cart()
+    rolled_back = roll_back(
+        on_loopback, cart.restorable(lands_within=timedelta(seconds=3), visible_within=PROMPT), "lamp", "desk"
+    )
+
+    cart.drain()
+    report = await settled(await on_loopback.client(), rolled_back)
+
+    assert (report.state, cart.fields) == (SagaState.COMPENSATED, {"item": "nothing"})
+
+
+@pytest.mark.parametrize(
+    ("fault", "options"),
+    [
+        pytest.param(ConnectionRefusedError(), {}, id="it was never sent"),
+        pytest.param(TimeoutError(), {"undo_by": "id"}, id="it names its effect"),
+    ],
+)
+async def test_a_request_that_can_do_no_harm_holds_nothing_up(
+    on_loopback: Countermand, fault: Exception, options: dict[str, Any]
+) -> None:
+    cart = Cart(fault)
+    put = cart.compensable(lands_within=HOUR, **options)
+    roll_back(on_loopback, put, "lamp")
+
+    with on_loopback.transaction():
+        put("desk")
+
+    assert (cart.undos, cart.fields) == (2, {"item": "desk"})
