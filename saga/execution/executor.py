@@ -88,7 +88,6 @@ class SagaExecutor:
         self._ledger.thread = session or thread
         self.journal = self._ledger.journal
         self._runner = StepRunner(self._ledger)
-        self._incomplete_work: RollbackCause | None = None
         self._replacements: tuple[ReplacedCall, ...] = ()
         self._rollback: asyncio.Task[None] | None = None
         # No other undo, no commit and no new call may overlap with a ``discard``.
@@ -144,10 +143,6 @@ class SagaExecutor:
         A rollback can't reach the other saga's calls, and so ends as ``partly_compensated``.
         """
         self._ledger.continues_kept = True
-
-    def record_incomplete_work(self, cause: RollbackCause) -> None:
-        """Record what went wrong in a run that ends without a rollback. Its commit ends as ``kept``."""
-        self._incomplete_work = cause.model_copy(update={"kept": True})
 
     def register(
         self,
@@ -292,7 +287,7 @@ class SagaExecutor:
             self._ledger.fail(conflict)
         self.check_open()
         await self._send_queued()
-        self._ledger.enter(SagaState.KEPT if self._incomplete_work else SagaState.COMMITTED)
+        self._ledger.enter(SagaState.COMMITTED)
         await self._close()
         return self.report()
 
@@ -328,11 +323,7 @@ class SagaExecutor:
 
     def report(self) -> SagaReport:
         """Build a report of the saga's current state and steps."""
-        cause = None
-        if self._rollback is not None:
-            cause = self._ledger.failure
-        elif self.state is SagaState.KEPT:
-            cause = self._incomplete_work
+        cause = None if self._rollback is None else self._ledger.failure
         # In a saga that is open or has committed, an effect is intended, and so is no residual.
         has_residuals = self.state is not SagaState.OPEN and self.state not in LASTING
         return SagaReport(

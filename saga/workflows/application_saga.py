@@ -110,6 +110,7 @@ class ApplicationSaga:
         self._end: EndRequest | None = None
         self._gone = ""
         self._is_closed = False
+        self._rollback_mode = start.rollback
         self._ended: asyncio.Future[TransactionResult] = asyncio.get_running_loop().create_future()
 
     @workflow.run
@@ -143,12 +144,13 @@ class ApplicationSaga:
         self._saga.record_replacements(end.replacements)
         if end.reason:
             # The run returned with incomplete work, such as an agent that stopped early, and its ``rollback``
-            # option keeps the effects. Nothing is undone, but the saga ends as ``kept``, and not as ``committed``.
-            self._saga.record_incomplete_work(RollbackCause(kind=end.kind, message=end.reason, advice=end.advice))
+            # option keeps the effects. The saga ends as ``kept``, like any other that has stopped halfway.
+            self._rollback_mode = "on_request"
+            raise SagaFailed(RollbackCause(kind=end.kind, message=end.reason, advice=end.advice))
 
     def _keeps_calls(self) -> bool:
         """Whether a failure now leaves the finished calls in effect, because no rollback was requested."""
-        if self._start.rollback != "on_request":
+        if self._rollback_mode != "on_request":
             return False
         requested = RequestedOutcome.model_validate(self._client_state.get(DECISION, {}))
         if requested.is_rollback:

@@ -13,7 +13,7 @@ from typing import cast
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException
 
-from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult
+from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
 from countermand.agents.langgraph.internals import is_pause
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import without_detail

@@ -31,9 +31,9 @@ from countermand.agents.langgraph.approvals import (
 from countermand.agents.langgraph.calls import results
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallStatus
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
-from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult, ToolRunner
-from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolTraits
-from countermand.agents.langgraph.deduplication.suspected_duplicates import check_not_duplicate
+from countermand.agents.langgraph.calls.tool_runner import ToolRunner
+from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolAttemptResult, ToolTraits
+from countermand.agents.langgraph.deduplication.suspected_duplicates import check_not_duplicate, must_stay_refused
 from countermand.agents.langgraph.internals import is_pause, skip_resume_values
 from countermand.agents.langgraph.tool_arguments import (
     edited,
@@ -144,6 +144,7 @@ class StepCall:
         self._code = ToolRunner(transaction, invocation)
         self._reply = SagaReply()
         self._repeats_residual = False
+        self._replays_refusal = False
 
     def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
         """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
@@ -203,7 +204,9 @@ class StepCall:
             has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id
         )
 
-        if record.done or record.replays_refusal(self._site):
+        if refusal:
+            self._transaction.call_log.refused_attempts[record.identity] = self._code.last
+        if record.done or self._replays_refusal:
             self._skip_consumed_resume_values()
 
     def _skip_consumed_resume_values(self) -> None:
@@ -230,7 +233,10 @@ class StepCall:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
         transaction = self._transaction
         record = self._record
-        if record.replays_refusal(self._site):
+        if record.replays_refusal(self._site) or self._must_stay_refused():
+            self._replays_refusal = True
+            # The caller may catch only the tool's own error. After a pause, it gets ``ToolRefused`` instead.
+            self._code.last = transaction.call_log.refused_attempts.get(record.identity, self._code.last)
             self._reply = SagaReply(error=record.refusal, invalid_id=record.has_invalid_id)
             return
         if record.committed_in:
@@ -254,6 +260,11 @@ class StepCall:
                 await self._request_approval(reply.approval, caller)
             else:
                 return
+
+    def _must_stay_refused(self) -> bool:
+        transaction = self._transaction
+        may_roll_back = transaction.options.rollback != "on_request"
+        return must_stay_refused(transaction.call_log, self._record, may_roll_back=may_roll_back)
 
     def result(self) -> object:
         """Turn the saga's reply into what the tool itself would have returned or raised, and show it in the stream."""

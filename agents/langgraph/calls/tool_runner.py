@@ -9,12 +9,13 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import NamedTuple
 
 from opentelemetry.trace import get_current_span
 from pydantic import BaseModel
 
+from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
 from countermand.agents.langgraph.internals import ConsumedResumeValues, is_pause
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerJob
@@ -55,23 +56,6 @@ class RunningTool(NamedTuple):
 
 running_tool: ContextVar[RunningTool | None] = ContextVar("running_tool", default=None)
 """The declared tool within whose code the current code runs."""
-
-
-@dataclass
-class ToolAttemptResult:
-    """What the tool's code did in its last attempt in this process. All fields are empty if none ran here.
-
-    Attributes:
-        returned: The value that it has returned; a list, because that value may be None.
-        refused: The value that it has returned to say that it refuses, in the same form.
-        raised: The exception that it has raised.
-        meaning: What that exception means for the step.
-    """
-
-    returned: list[object] = field(default_factory=list[object])
-    refused: list[object] = field(default_factory=list[object])
-    raised: BaseException | None = None
-    meaning: ToolError | None = None
 
 
 class ToolRunner:

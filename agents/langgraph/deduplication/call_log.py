@@ -39,6 +39,7 @@ from countermand.agents.langgraph.deduplication.call_record import (
     CallRecord,
     CallSite,
     PrecedingCalls,
+    ToolAttemptResult,
     claim_order,
     digests_by_name,
     fingerprint_of,
@@ -126,6 +127,7 @@ class CallLog:
         risk: For a served run, why no other run could safely continue from its checkpoint.
         running_graphs: The graphs that have started and not ended.
         fallbacks: The children that their parent task has called after another of its children had failed.
+        refused_attempts: What the tools of refused calls have raised or returned, by their identities. It isn't stored.
     """
 
     def __init__(self) -> None:
@@ -137,6 +139,7 @@ class CallLog:
         self.risk = ""
         self.running_graphs: set[tuple[TaskPosition, str]] = set()
         self.fallbacks: set[tuple[TaskPosition, ChildTaskId]] = set()
+        self.refused_attempts: dict[str, ToolAttemptResult] = {}
         self._runs = _GraphRunsState()
         # The identities of the calls whose results the graph has dropped, until the saga knows that.
         self._unsent_drops: set[str] = set()
@@ -559,9 +562,22 @@ class CallLog:
             if not candidates:
                 return self._add(site, tool, args)
             record = min(candidates, key=lambda candidate: claim_order(candidate, site))
+            if record.refusal and not record.done:
+                self._link_to_fallbacks(record, site)
             record.repeat(site)
             self._in_restarted_graph.discard(record.identity)
             return record
+
+    def _link_to_fallbacks(self, refused: CallRecord, site: CallSite) -> None:
+        """Record which effects may have replaced a refused call that is tried again (``suspected_duplicates.py``)."""
+        later = {record.identity for record in self.records[self.records.index(refused) :]}
+        skipped = [effect for effect in self._skipped_at(site.position) if effect.identity in later]
+        fallbacks = tuple(effect.identity for effect in skipped if effect.may_stand_in_for(refused))
+        refused.link_to(refused.preceding.model_copy(update={"fallbacks": fallbacks}))
+
+    def _skipped_at(self, position: TaskPosition) -> list[CallRecord]:
+        """The lost effects that a task has yet to repeat. Those of a parallel task are left to that task."""
+        return [effect for effect in self.lost_effects() if not are_parallel(position, effect.position)]
 
     def _may_claim(self, record: CallRecord, site: CallSite) -> bool:
         """Whether a call with the same tool and arguments counts as a repeat of an earlier call."""
@@ -600,6 +616,18 @@ class CallLog:
             return False
         return are_parallel(position, record.branch)
 
+    def model_requested(self, position: TaskPosition, tool: str) -> None:
+        """Record a model's request for a tool, of which no earlier request is open.
+
+        Say a node books a lounge itself, and a middleware later blocks the model's booking of a seat. The lounge has no
+        call id, but must not pass for that seat.
+        """
+        with self._lock:
+            for record in self.records:
+                is_earlier = not (self.counts_as_released(record) or are_parallel(position, record.position))
+                if record.tool == tool and is_earlier:
+                    record.precede_requests()
+
     def add_blocked(self, position: TaskPosition, tool: str, args: JsonObject, call_id: str) -> CallRecord | None:
         """Return a record for the refusal of a model's call; None if that call has reached its tool.
 
@@ -621,7 +649,7 @@ class CallLog:
 
             # A hand-written tool node passes on no ids. So a call without one is taken for this call, preferably one
             # with the same arguments.
-            if without_id := [record for record in made if not record.call_ids]:
+            if without_id := [record for record in made if not (record.call_ids or record.precedes_requests)]:
                 equal = [record for record in without_id if record.fingerprint == fingerprint]
                 (equal or without_id)[0].add_id(call_id)
                 return None
@@ -678,8 +706,8 @@ class CallLog:
         reacts_to = [other for other in refused_before if other is not first_try]
 
         # Code that runs again should first repeat its lost effects. ``suspected_duplicates.py`` may refuse a call that
-        # skips them. The lost effects of a parallel task don't count, since that task may still repeat them.
-        skipped = [effect for effect in self.lost_effects() if not are_parallel(position, effect.position)]
+        # skips them.
+        skipped = self._skipped_at(position)
         record.link_to(
             PrecedingCalls(
                 refused=tuple(other.identity for other in reacts_to),

@@ -37,7 +37,7 @@ from countermand.agents.langgraph.task_positions import (
     without_numbers,
 )
 from countermand.saga.audit.entries import digest
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.types import FrozenModel, JsonObject, Text
 
@@ -71,6 +71,23 @@ class CallSite:
     injected: dict[str, str] = field(default_factory=dict[str, str])
     messages: Sequence[object] = ()
     refusals_in_prompt: Collection[str] = ()
+
+
+@dataclass
+class ToolAttemptResult:
+    """What the tool's code did in its last attempt in this process. All fields are empty if none ran here.
+
+    Attributes:
+        returned: The value that it has returned; a list, because that value may be None.
+        refused: The value that it has returned to say that it refuses, in the same form.
+        raised: The exception that it has raised.
+        meaning: What that exception means for the step.
+    """
+
+    returned: list[object] = field(default_factory=list[object])
+    refused: list[object] = field(default_factory=list[object])
+    raised: BaseException | None = None
+    meaning: ToolError | None = None
 
 
 class ToolTraits(FrozenModel):
@@ -117,12 +134,14 @@ class PrecedingCalls(FrozenModel):
         read_by_model: Those whose refusals its model has read.
         invalid: The call with invalid arguments that this call retries, if any.
         skipped: The effects whose results the graph had lost, and not yet asked for again.
+        fallbacks: If the call was refused and is tried again, the lost effects that may have taken its place.
     """
 
     refused: tuple[str, ...] = ()
     read_by_model: tuple[str, ...] = ()
     invalid: str = ""
     skipped: tuple[str, ...] = ()
+    fallbacks: tuple[str, ...] = ()
 
 
 class ApprovalHistory(FrozenModel):
@@ -140,6 +159,7 @@ class CallRecord(BaseModel):
         fingerprint: The digest of the arguments; empty if they were invalid.
         description: The call with its arguments, for a model or a person.
         call_ids: The ids that models gave to the call and its repeats. They only connect it with their messages.
+        precedes_requests: The call was made before every open request of a model, and so answers none of them.
         original_tool: The tool that the model has called, if a reviewer has changed that.
         is_pivot: The call is irreversible, and not queued.
         may_be_refused: A refusal rolls nothing back, by the tool's ``optional`` or its caller's ``rollback`` option.
@@ -168,6 +188,7 @@ class CallRecord(BaseModel):
     digests: ArgumentDigests = Field(default_factory=ArgumentDigests)
     preceding: PrecedingCalls = Field(default_factory=PrecedingCalls)
     call_ids: tuple[str, ...] = ()
+    precedes_requests: bool = False
     original_tool: str = ""
     is_pivot: bool = False
     may_be_refused: bool = False
@@ -247,6 +268,12 @@ class CallRecord(BaseModel):
         names = self.digests.values.keys() | other.digests.values.keys()
         return {name for name in names if self.digests.values.get(name) != other.digests.values.get(name)}
 
+    def may_stand_in_for(self, refused: "CallRecord") -> bool:
+        """Whether this later call may be what the code did in place of a refused one, as far as declarations say."""
+        if self.tool != refused.tool:
+            return refused.may_be_refused
+        return self.traits.alternatives is None or self.differences(refused) <= self.traits.alternatives
+
     def check_state(self, state: dict[str, str]) -> None:
         """Check that a repeat of the call reads the same state as before, and record the digests of that state.
 
@@ -296,6 +323,10 @@ class CallRecord(BaseModel):
     def link_to(self, preceding: PrecedingCalls) -> None:
         """Record the earlier calls to which a new call relates."""
         self.preceding = preceding
+
+    def precede_requests(self) -> None:
+        """Record that a model has asked for the call's tool only after this call."""
+        self.precedes_requests = True
 
     def replace_call_of(self, tool: str) -> None:
         """Record that the call was made in place of a model's call of another tool."""

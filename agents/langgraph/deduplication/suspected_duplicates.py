@@ -9,6 +9,14 @@ Normally the second payment is made. The first is then a lost effect, so the sag
 That does not work past a pivot, or with a ``rollback`` option that keeps a run's effects. There the call is refused.
 
 ``preceding.skipped`` lists the effects that were lost, and not yet repeated, when a call was first made.
+
+A refused call that is tried again can have a second effect too::
+
+    attempt 1    pay(card="A")    declined
+                 pay(card="B")    done, and then the node fails
+    attempt 2    pay(card="A")    if this succeeds, the node never asks for B's payment again
+
+Here too the run is rolled back. If that is not possible, A is not tried, and gets its earlier refusal.
 """
 
 from countermand.agents.langgraph.approvals import REPEAT
@@ -28,6 +36,19 @@ def check_not_duplicate(call_log: CallLog, call: CallRecord, *, is_strict: bool)
         reason = f"no rollback would undo it, and it may repeat {earlier.description}, which is in effect"
         advice = "code that runs again must first repeat its calls, with the same arguments"
         raise PolicyRefused(REPEAT, for_developer(reason, advice))
+
+
+def must_stay_refused(call_log: CallLog, call: CallRecord, *, may_roll_back: bool) -> bool:
+    """Whether another try at a refused call could duplicate the effect that has replaced it, for good."""
+    if call.done or not call.preceding.fallbacks:
+        return False
+    return call.is_pivot or not may_roll_back or any(effect.is_pivot for effect in call_log.effects())
+
+
+def has_duplicated_fallback(call_log: CallLog) -> bool:
+    """Whether a refused call has succeeded at another try, and the graph has lost the effect that had replaced it."""
+    lost = {effect.identity for effect in call_log.lost_effects()}
+    return any(lost.intersection(effect.preceding.fallbacks) for effect in call_log.effects())
 
 
 def _skipped_at_pivot(call_log: CallLog, call: CallRecord) -> CallRecord | None:

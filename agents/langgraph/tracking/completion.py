@@ -166,6 +166,8 @@ class CompletionTracker:
         needed_tools: list[str] = []
         for call in response.tool_calls:
             name = call["name"]
+            if all(tool != name for tool, _ in self._open.copy()):
+                self._call_log.model_requested(agent_node.position, name)
             self._open[name, call["id"]] = _RequestedToolCall(call, agent_node.graph, agent_node)
             if not self._tools.is_known(name):
                 # ``_may_be_removed`` needs to know that this release had no such tool either.

@@ -17,7 +17,7 @@ PROMPT = timedelta(milliseconds=100)
 
 @dataclass
 class Cart:
-    """A provider without keys. Its first undo fails with ``fault``; after a timeout, that request is still under way."""
+    """A provider without keys. Its first undo fails with ``fault``; after a timeout, that request is under way."""
 
     fault: Exception = field(default_factory=TimeoutError)
     fields: dict[str, str] = field(default_factory=lambda: {"item": "nothing"})

@@ -1,13 +1,18 @@
 """Which later call settles a refusal."""
 
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
-from langchain_core.tools import ToolException
+from langchain_core.tools import StructuredTool, ToolException
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, SagaRolledBack, compensable
+from countermand import Countermand, SagaRolledBack, ToolRefused, compensable, irreversible
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, Desk
+from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
 @pytest.mark.real_temporal
@@ -115,3 +120,102 @@ def test_an_inner_agent_or_block_excuses_only_its_own_refusals(
         sagas.wrap(desk.agent(f"book:{last}")).invoke(GO)
 
     assert desk.booked == booked
+
+
+class Declined(Exception):
+    """The provider's own refusal."""
+
+
+@dataclass
+class Bank:
+    """It declines each of the ``declines`` once."""
+
+    declines: list[str]
+    paid: list[str] = field(default_factory=list[str])
+
+    def pay(self, card: str) -> str:
+        if card in self.declines:
+            self.declines.remove(card)
+            raise Declined(card)
+        self.paid.append(card)
+        return card
+
+    def tool(self, *, is_reversible: bool, name: str = "pay", **options: Any) -> Any:
+        tool = StructuredTool.from_function(self.pay, name=name, description="Pay.")
+        if is_reversible:
+            return compensable(undo=lambda call: self.paid.remove(call.result), refusals=(Declined,), **options)(tool)
+        return irreversible(approval="never", refusals=(Declined,), **options)(tool)
+
+
+def run_twice(sagas: Countermand, work: Callable[[], None], *, again: str, **options: Any) -> str:
+    """Run a node that does some work, and then fails once or pauses. Returns the state of its saga."""
+    failures = [ConnectionError()]
+
+    def node(_state: object) -> None:
+        work()
+        if again == "resume":
+            interrupt("A receipt?")
+        elif failures:
+            raise failures.pop()
+
+    graph = chain(node, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    agent = sagas.wrap(graph, on_rollback="return", on_interrupt="hold", **options)
+    output = agent.invoke(GO, THREAD)
+    if again == "resume":
+        output = agent.invoke(Command(resume="yes"), THREAD)
+    report = sagas.report(output)
+    assert report
+    return report.state
+
+
+@pytest.mark.parametrize("again", ["retry", "resume"])
+@pytest.mark.parametrize("declines", [["A"], ["A", "A"]], ids=["A would pay now", "A is still declined"])
+@pytest.mark.parametrize("rollback", ["on_refusal", "on_error", "on_request"])
+@pytest.mark.parametrize("is_reversible", [True, False])
+def test_a_node_that_runs_again_never_leaves_a_payment_and_its_fallback(
+    sagas: Countermand, again: str, declines: list[str], rollback: str, *, is_reversible: bool
+) -> None:
+    bank = Bank([*declines])
+    pay = bank.tool(is_reversible=is_reversible, alternatives=["card"])
+    may_try_again = is_reversible and rollback != "on_request"
+    caught = Declined if may_try_again or again == "retry" else (Declined, ToolRefused)
+
+    def work() -> None:
+        try:
+            pay.invoke({"card": "A"})
+        except caught:
+            pay.invoke({"card": "B"})
+
+    state = run_twice(sagas, work, again=again, rollback=rollback)
+
+    has_paid_twice = may_try_again and declines == ["A"]
+    assert (state, bank.paid) == (("compensated", []) if has_paid_twice else ("committed", ["B"]))
+
+
+def test_a_fallback_to_another_tool_is_not_doubled_either(sagas: Countermand) -> None:
+    bank = Bank(["A"])
+    by_card = bank.tool(is_reversible=False, optional=True)
+    by_wire = bank.tool(is_reversible=False, name="wire")
+
+    def work() -> None:
+        try:
+            by_card.invoke({"card": "A"})
+        except Declined:
+            by_wire.invoke({"card": "account"})
+
+    assert (run_twice(sagas, work, again="retry"), bank.paid) == ("committed", ["account"])
+
+
+@pytest.mark.parametrize(("is_reversible", "options"), [(True, {}), (False, {"alternatives": []})])
+def test_a_refused_item_of_a_list_gets_another_try(
+    sagas: Countermand, options: dict[str, Any], *, is_reversible: bool
+) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(is_reversible=is_reversible, **options)
+
+    def work() -> None:
+        for card in "AB":
+            with suppress(Declined):
+                pay.invoke({"card": card})
+
+    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", ["B", "A"])

@@ -313,3 +313,23 @@ def test_so_does_a_run_with_a_key_in_a_block(sagas: Countermand, desk: Desk) -> 
         plan_trip()
 
     assert (desk.made, desk.booked) == (["flight"], [])
+
+
+@pytest.mark.parametrize("blocker", ["a limit", "a reviewer"])
+def test_the_call_of_a_node_does_not_pass_for_a_blocked_call_of_a_model(
+    sagas: Countermand, desk: Desk, blocker: str
+) -> None:
+    def lounge(_state: object) -> None:
+        desk.book.invoke({"what": "lounge"})
+
+    if blocker == "a limit":
+        agent = desk.agent("book:seat", middleware=[ToolCallLimitMiddleware(run_limit=0)])
+        answers = []
+    else:
+        agent = desk.agent("book:seat", middleware=[HumanInTheLoopMiddleware({"book": True})])
+        answers = [{"decisions": [{"type": "reject"}]}]
+
+    with pytest.raises(SagaRolledBack):
+        _run(sagas, chain(lounge, agent, checkpointer=InMemorySaver()), *answers)
+
+    assert (desk.made, desk.booked) == (["lounge"], [])

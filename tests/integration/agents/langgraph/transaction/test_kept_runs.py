@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langchain.agents.middleware import ModelCallLimitMiddleware
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import RetryPolicy
@@ -324,3 +325,24 @@ def test_a_served_turn_says_that_it_was_not_completed(sagas: Countermand, desk: 
 
     assert (turn.ending, desk.booked) == ("kept", ["seat"])
     assert "Still in effect: book (seat)" in turn.text
+
+
+@pytest.mark.parametrize("rollback", ["on_error", "on_request"])
+@pytest.mark.parametrize(("state", "booked"), [("kept", ["seat"]), ("compensated", [])])
+def test_an_agent_that_is_stopped_early_sends_no_queued_call(
+    sagas: Countermand, desk: Desk, rollback: Any, state: str, booked: list[str]
+) -> None:
+    sent: list[str] = []
+
+    @irreversible(outbox=True, approval="never")
+    def mail(what: str) -> None:
+        sent.append(what)
+
+    limit = ModelCallLimitMiddleware(run_limit=1)
+    calls = [*(f"book:{what}" for what in booked), "mail:confirmation"]
+    graph = desk.agent(" ".join(calls), "book:room", tools=[mail], middleware=[limit])
+
+    output = sagas.wrap(graph, rollback=rollback, on_rollback="return").invoke(GO)
+
+    report = sagas.report(output)
+    assert (report and report.state, desk.booked, sent) == (state, booked, [])
