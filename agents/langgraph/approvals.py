@@ -233,8 +233,8 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
         sentences.append("It may repeat an earlier call of this conversation, which remains in effect.")
     # Each origin says from which untrusted text a sensitive argument comes.
     sentences += [f"{origin}." for origin in approval.origins]
-    if approval.current:
-        # These are the values that the call would overwrite.
+    if approval.current and not approval.requester:
+        # The values that the call would overwrite may be another customer's, so only its approver reads them.
         sentences.append(f"The current values are {in_words(approval.current)}.")
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")

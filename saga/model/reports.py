@@ -422,10 +422,11 @@ class SagaReport(FrozenModel):
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
 
     def for_customer(self) -> "SagaReport":
-        """The report without the text of any exception."""
+        """The report without the text of any exception, and without values that may be another customer's."""
+        approvals = tuple(approval.model_copy(update={"current": None}) for approval in self.approvals)
         residuals = tuple(residual.for_customer() for residual in self.residuals)
         cause = self.cause.for_customer(self.id) if self.cause else None
-        return self.model_copy(update={"cause": cause, "residuals": residuals})
+        return self.model_copy(update={"cause": cause, "residuals": residuals, "approvals": approvals})
 
 
 def undid_nothing(report: SagaReport) -> bool:

@@ -124,8 +124,15 @@ def _is_only_request(
     """Whether no write can be on its way. A rejected read may be polling one that its provider has only accepted."""
     if has_retried(rejection) or is_of_read_request(rejection) or _follows_failed_request(rejection, earlier):
         return False
+    if any(map(_is_taken_from_group, (*wrappers, rejection))):
+        return False
     sends_once = _is_of_http_client(rejection) or _field(rejection, *_BOTOCORE_RETRIES) == 0
     return sends_once and all(map(_is_of_http_client, wrappers))
+
+
+def _is_taken_from_group(error: BaseException) -> bool:
+    """Whether an error was raised for a ``TaskGroup``'s failure. That has cancelled requests that may be under way."""
+    return isinstance(error.__cause__, ExceptionGroup) or isinstance(error.__context__, ExceptionGroup)
 
 
 def has_retried(error: BaseException) -> bool:

@@ -216,7 +216,7 @@ def declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
         return None
 
     template = tool.summary
-    values = {**step.args, **(step.result or {})}
+    values = {name: masked_json(value, name) for name, value in (step.args | (step.result or {})).items()}
     if any(name not in values for name in _PLACEHOLDER.findall(template)):
         # The template names a field of the result, and a call that failed has no result.
         return None

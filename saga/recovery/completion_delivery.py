@@ -227,7 +227,7 @@ async def _listed_saga_ids(client: Client, key: ParsedKey) -> set[str]:
 
 
 def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) -> JsonObject | None:
-    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it can't be a success."""
+    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` unless it is a success."""
     if result is None:
         return None
     try:
@@ -235,8 +235,7 @@ def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) ->
         if tool.restore is not None:
             # This converts the result to the type that the tool's function returns, and raises if it does not fit.
             tool.restore(value)
-        # Once the step was undone, rejecting a result could leave a late payment without its refund.
-        if tool.check_result is not None and step.compensation is CompensationStatus.NONE:
+        if tool.check_result is not None:
             tool.check_result(step.call, recorded_args(tool, step.args), value)
         return result_payload(tool, value)
     except (ReturnedRefusal, ToolUnavailable) as failure:

@@ -472,7 +472,7 @@ class _ServedGraphRun:
         async def read() -> None:
             chunks: AsyncIterator[Any] = graph.astream(
                 graph_input,
-                self._config | {"callbacks": [self._barrier, *callbacks]},
+                self._config | {"callbacks": [self._barrier, self._stream_reader.tool_runs, *callbacks]},
                 stream_mode=stream_modes,
                 subgraphs=True,
                 context=context,

@@ -4,20 +4,59 @@ A graph's agents are often subgraphs, whose messages reach the outer state only 
 back before that must still show them, and its user wants to see their tokens as they arrive. So a subgraph counts as a
 part of the conversation if its state contains the conversation's last message. That excludes a subagent which was given
 only a task of its own.
+
+Nothing that a model writes within a tool is shown: a tool may ask about data that its user must not see.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any, cast
+from uuid import UUID
 
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
+from typing_extensions import override
 
-from countermand.agents.langgraph.transaction.rollback_notices import last_turn, unanswered_calls
+from countermand.agents.langgraph.calls.scope import TASK
 
 _Namespace = tuple[str, ...]
 """The path of a subgraph."""
 
 _OUTERMOST: _Namespace = ()
+
+
+class ToolRunTracker(BaseCallbackHandler):
+    """Finds the tasks in which a tool has started a model or a graph.
+
+    A chunk of a stream names only its task, and is read some time after it was written. So such a task stays hidden
+    from then on, even if its own code asks a model later.
+    """
+
+    run_inline = True
+
+    def __init__(self) -> None:
+        self._runs_in_tools: set[UUID] = set()
+        self._hidden_tasks: set[str] = set()
+
+    def hides(self, namespace: Sequence[str]) -> bool:
+        """Whether a task or a graph is within a hidden task."""
+        enclosing = accumulate(namespace, lambda outer, inner: f"{outer}|{inner}")
+        return not self._hidden_tasks.isdisjoint(enclosing)
+
+    @override
+    def on_tool_start(self, *args: object, run_id: UUID, **kwargs: Any) -> None:
+        self._runs_in_tools.add(run_id)
+
+    @override
+    def on_chain_start(self, *args: object, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        if parent_run_id in self._runs_in_tools:
+            self._runs_in_tools.add(run_id)
+            self._hidden_tasks.add(kwargs["metadata"].get(TASK))
+
+    on_chat_model_start = on_chain_start
+    on_retriever_start = on_chain_start
 
 
 @dataclass
@@ -27,28 +66,29 @@ class GraphStreamReader:
     Attributes:
         values: The outermost graph's last state, with the newest messages of the conversation.
         interrupts: The interrupts with which the graph has stopped.
+        tool_runs: Has to be among the run's callbacks.
     """
 
     values: dict[str, Any] = field(default_factory=dict[str, Any])
     interrupts: list[Interrupt] = field(default_factory=list[Interrupt])
+    tool_runs: ToolRunTracker = field(default_factory=ToolRunTracker)
     _in_conversation: set[_Namespace] = field(default_factory=lambda: {_OUTERMOST})
     _last_message_id: str | None = None
-    _runs_tools: bool = False
 
     def take(self, namespace: _Namespace, mode: str, chunk: Any) -> str:  # noqa: ANN401 - its form depends on the mode
         """Record a chunk, and return any text in it that is for the user."""
+        if self.tool_runs.hides(namespace):
+            return ""
         if mode == "values":
             self._take_state(namespace, chunk)
-            messages = self.values.get("messages", ())
-            self._runs_tools = bool(unanswered_calls(messages[last_turn(messages) :]))
         # A subgraph's interrupt is reported again by the outermost graph.
         elif mode == "updates" and namespace == _OUTERMOST:
             self.interrupts += chunk.get("__interrupt__", ())
-        # A tool may ask a model about data that its user must not see.
-        elif mode == "messages" and namespace in self._in_conversation and not self._runs_tools:
+        elif mode == "messages" and namespace in self._in_conversation:
             message, metadata = chunk
             # LangChain marks the model calls that its middleware makes for itself, as for a summary.
-            if isinstance(message, AIMessage) and "lc_source" not in metadata:
+            is_hidden = "lc_source" in metadata or self.tool_runs.hides(metadata[TASK].split("|"))
+            if isinstance(message, AIMessage) and not is_hidden:
                 return message.text
         return ""
 

@@ -183,8 +183,17 @@ class ChatSession:
             self._accepted.append(_AcceptedMessage(message.turn_id, message.content))
             self._turn_by_id[message.turn_id] = len(self._accepted)
             self._queue.append(message)
+            if message.edit:
+                self._withdraw_from(message.edit.turn)
         ticket = self._ticket(self._turn_by_id[message.turn_id])
         return ticket.model_copy(update={"is_repeat": not is_new})
+
+    def _withdraw_from(self, edited_turn: int) -> None:
+        """Withdraw an edited turn and all later ones. The client has undone their sagas, also an open one."""
+        del self._kept_turns[self._kept_turns.index(edited_turn) :]
+        # A late copy of a withdrawn message must not be tried again.
+        self._rolled_back.intersection_update(self._kept_turns)
+        self._open_saga = None
 
     def _is_new(self, message: MessageRef) -> bool:
         """Whether a message needs a turn. A repeat needs one only if its earlier turn was rolled back."""
@@ -367,12 +376,6 @@ class ChatSession:
 
     async def _run_turn(self) -> None:
         """Run the next turn to its end, and record how it has ended."""
-        if edit := self._queue[0].edit:
-            # The edited turn and all later ones are withdrawn. The client has undone their sagas, also an open one.
-            del self._kept_turns[self._kept_turns.index(edit.turn) :]
-            # A late copy of a withdrawn message must not be tried again.
-            self._rolled_back.intersection_update(self._kept_turns)
-            self._open_saga = None
         request = self._request()
 
         # An open saga makes its own runs.

@@ -11,7 +11,7 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, compensable
+from countermand import Countermand, Policy, Principal, compensable, restorable
 from tests.support.own_graphs import GO, THREAD, Desk
 
 
@@ -103,3 +103,23 @@ def test_the_question_of_a_subagent_reaches_the_chat(sagas: Countermand, has_own
     assert "reserve(what='fare')" in say(agent, "go")
     assert (say(agent, "yes"), desk.made, asking.booked) == ("Done.", ["seat"], ["fare"])
     assert agent.get_state(THREAD).values["messages"][-2].text == "Done."
+
+
+@pytest.mark.parametrize("four_eyes", [False, True])
+def test_only_the_approver_reads_the_values_that_a_call_would_overwrite(sagas: Countermand, *, four_eyes: bool) -> None:
+    room = {"guest": "Bob Miller"}
+
+    @restorable(read=lambda _: dict(room), write=lambda call: room.update(call.value), locks="room", approval="always")
+    def take_room(what: str) -> None:
+        room["guest"] = what
+
+    plain = Desk().agent("take_room:Ada", tools=[take_room], checkpointer=InMemorySaver())
+    agent = sagas.wrap(plain, approvals="text", principal=Principal(user="ada"), policy=Policy(four_eyes=four_eyes))
+
+    question = say(agent, "go")
+
+    report = sagas.report(agent, THREAD)
+    assert report
+    assert ("Bob Miller" in question) is not four_eyes
+    assert "Bob Miller" in str(report.approvals)
+    assert "Bob Miller" not in report.for_customer().model_dump_json()

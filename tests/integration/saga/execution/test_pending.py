@@ -211,3 +211,12 @@ async def test_a_completion_with_a_declined_result_commits_nothing(saga_env: Sag
     await order.handle.result()
 
     assert order.books.booked == []
+
+
+async def test_a_declined_result_is_rejected_during_the_rollback_too(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "judged_transfer", deadline=0.1)
+    rolled_back = await order.handle.result()
+
+    # The undo would get this result, and pay back what was never paid.
+    with pytest.raises(InvalidCompletion, match="report the call as failed"):
+        await order.report(rolled_back.steps[1].key, status="done", result={"receipt": 0})

@@ -12,7 +12,7 @@ from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
 from temporalio.client import Client
 
-from countermand import TenantScope
+from countermand import TenantScope, compensable
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import SEALED_RECORDS, LogTables, read_log
@@ -79,6 +79,18 @@ def test_a_summary_masks_an_argument_by_its_name() -> None:
     step = booking("a").steps[0].model_copy(update={"args": {"new_password": "Sunflower42"}})
 
     assert contents_of("a", SagaState.COMMITTED, [step], Toolset()).summary == "Book flight: [secret left out]"
+
+
+def test_a_declared_summary_masks_a_result_by_its_name() -> None:
+    @compensable(undo=lambda _: None, summary="First password: {password}")
+    def open_account() -> None: ...
+
+    opened = {"tool": "open_account", "result": {"password": "Sunflower42"}}
+    step = booking("a").steps[0].model_copy(update=opened)
+
+    contents = contents_of("a", SagaState.COMMITTED, [step], Toolset(open_account))
+
+    assert contents.summary == "First password: [secret left out]"
 
 
 def test_a_summary_counts_the_calls_that_differ_only_in_their_ids() -> None:

@@ -171,6 +171,20 @@ def test_a_group_of_errors_is_transient_if_a_member_is_but_never_unsent() -> Non
 )
 def test_no_request_was_sent_only_if_all_of_a_group_got_no_connection(other: Exception, kind: FaultKind) -> None:
     error = httpx.ConnectError("All connection attempts failed")
-    error.__cause__ = ExceptionGroup("anyio", [ConnectionRefusedError(), other])
+    error.__cause__ = OSError("All connection attempts failed")
+    error.__cause__.__cause__ = ExceptionGroup("anyio", [ConnectionRefusedError(), other])
 
     assert classify(error) is kind
+
+
+@pytest.mark.parametrize("link", ["__cause__", "__context__"])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_member_of_a_task_group_says_nothing_of_the_other_requests(link: str, *, is_wrapped: bool) -> None:
+    member = httpx.ConnectError("no connection")
+    member.__cause__ = ConnectionRefusedError()
+    error = RuntimeError("the order has failed") if is_wrapped else member
+    if is_wrapped:
+        error.__cause__ = member
+    setattr(error, link, ExceptionGroup("a task group", [member]))
+
+    assert classify(error) is FaultKind.UNANSWERED
