@@ -120,6 +120,7 @@ class _Reader:
         self._by_values: set[int] = set()
         self._with_known_part: set[int] = set()
         self._continued: set[int] = set()
+        self._retried_undos: set[int] = set()
         self._with_stray_attempt: set[int] = set()
         self._resent_for_undo: set[int] = set()
         self._check_failed = False
@@ -160,6 +161,7 @@ class _Reader:
         }
         reader._with_known_part = {step.no - 1 for step in recorded if step.known_part is not None}
         reader._continued = _between_attempts(events)
+        reader._retried_undos = await _retried_undos(events, converter)
         return reader
 
     async def read(self, event: HistoryEvent) -> None:
@@ -251,6 +253,9 @@ class _Reader:
                 self._answered(no, "refused" if is_refused or was_not_taken else "unknown")
             case "undo" | "check" if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
                 # The calling process is gone, and another one gets the undo.
+                self._not_taken.add((what, no))
+            case "undo" | "check" if event.event_id in self._retried_undos:
+                # The model has one undo for all attempts.
                 self._not_taken.add((what, no))
             case "check":
                 self._check_failed |= not success
@@ -344,6 +349,24 @@ def _between_attempts(events: Sequence[HistoryEvent]) -> set[int]:
             calls[event.event_id] = activity_id
             if activity_id in last_ends:
                 found |= {last_ends.pop(activity_id), event.event_id}
+    return found
+
+
+async def _retried_undos(events: Sequence[HistoryEvent], converter: DataConverter) -> set[int]:
+    """The ids of the events by which an attempt at an undo fails, if the workflow makes another."""
+    undos: dict[int, str] = {}
+    failures: dict[str, int] = {}
+    found: set[int] = set()
+    for event in events:
+        task = event.activity_task_scheduled_event_attributes
+        has_failed = event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
+        if scheduled_event_id(event) in undos and has_failed:
+            failures[undos[scheduled_event_id(event)]] = event.event_id
+        elif (step := STEP_ID.match(task.activity_id)) and step["undo"]:
+            undos[event.event_id] = task.activity_id
+            failure = failures.pop(task.activity_id, None)
+            if failure and (await decode(converter, task.input, UndoInput)).call.attempt > 1:
+                found.add(failure)
     return found
 
 

@@ -58,6 +58,17 @@ def test_a_resend_after_the_undo_of_a_part_has_a_new_key() -> None:
     assert states(scenario) == [SagaState.COMMITTED]
 
 
+@pytest.mark.parametrize("fault", ["none", "half"])
+def test_the_late_copy_of_an_undo_hits_no_later_order(fault: WriteFault) -> None:
+    declared = Declaration(probe="key", undo_by_id=False, locks=True)
+    sagas = (saga(fault, fails=True), saga(at=2))
+
+    assert states(Scenario(declared, sagas, Behaviour(rows=2), undo_faults=1)) == [
+        SagaState.COMPENSATED,
+        SagaState.COMMITTED,
+    ]
+
+
 def test_a_recheck_prefers_the_result_to_a_later_equal_order() -> None:
     sagas = (saga("never arrives", fails=True), saga(at=20))
 

@@ -5,6 +5,7 @@ Each message begins with the kind of its violation, up to a colon.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import NamedTuple
 
 from countermand import SagaReport, SagaState
@@ -55,6 +56,7 @@ class Outcome:
             assert len({row.no for row in rows}) == len(rows), f"a double effect: {caller}"
         for row in self.shop.ledger:
             assert row.removed_by in {None, row.made_by}, f"undoes another call's effect: {row}"
+        self._check_isolation()
         for ending in self.endings:
             for step_no in range(1, len(self.scenario.sagas[ending.no].orders) + 1):
                 self._check_step(ending, Caller(ending.no, step_no))
@@ -67,6 +69,12 @@ class Outcome:
 
     def _rows_of(self, caller: Caller) -> list[Row]:
         return [row for row in self.shop.ledger if row.made_by == caller and row.is_in_effect]
+
+    def _check_isolation(self) -> None:
+        """With a lock, no saga writes between two writes of another."""
+        if self.scenario.declaration.locks:
+            writers = [saga for saga, _ in groupby(row.made_by.saga for row in self.shop.ledger if row.item == "tea")]
+            assert len(writers) == len(set(writers)), f"a lock is not held: {writers}"
 
     def _check_step(self, ending: Ending, caller: Caller) -> None:
         rows = self._rows_of(caller)
@@ -130,6 +138,9 @@ class Outcome:
             return self._ends_in_time(order)
         is_partial = any(fault.kind == "half" for fault in order.faults)
         if declared.probe is None or (is_partial and declared.irreversible and not declared.resumes):
+            return False
+        if is_partial and declared.relies_on_locks and scenario.undo_faults and not declared.resumes:
+            # The undo of the part may land again, and would then remove the resend's effect.
             return False
         if declared.probe == "key":
             return self._ends_in_time(order)

@@ -180,6 +180,9 @@ class Shop:
         failing = self._undos[caller] if self._undos[caller] <= self._scenario.undo_faults else 0
         await asyncio.sleep(_LATENCY)
         if failing == 1:
+            if self._scenario.declaration.relies_on_locks:
+                late = 0.97 * (self._behaviour.retransmission + self._behaviour.delay)
+                self._loop.call_later(late, self._cancel_newer_rows, caller, len(self.ledger))
             _fail(503)
         named = [row for row in self.ledger if (row.order == order if order else row.made_by == caller)]
         removed = [row for row in named if row.is_in_effect]
@@ -192,6 +195,17 @@ class Shop:
         if failing:
             _fail(504)
         return bool(removed)
+
+    def _cancel_newer_rows(self, caller: Caller, first: int) -> None:
+        """Let the late copy of an undo by values land. It hits the equal orders that were placed since it was sent."""
+        item = self._scenario.sagas[caller.saga].orders[caller.step - 1].item
+        for row in self.ledger[first:]:
+            # The other steps of its saga are being undone anyway.
+            is_wanted = row.made_by == caller or row.made_by.saga != caller.saga
+            if row.item == item and row.is_in_effect and is_wanted:
+                row.removed_by = caller
+                row.hidden_at = self._loop.time()
+                self._note(caller, f"cancels row {row.no} of {row.order} late")
 
     def _share(self, caller: Caller) -> float:
         """Which share of the longest lag a step's requests have, if they have no fault."""

@@ -83,6 +83,11 @@ class Declaration:
     resumes: bool = False
     locks: bool = False
 
+    @property
+    def relies_on_locks(self) -> bool:
+        """Whether only the locks keep an undo from hitting a later order. The shop then lets a failed undo land late."""
+        return self.locks and not (self.undo_by_id or self.undo_by_key)
+
 
 @dataclass(frozen=True)
 class Order:
