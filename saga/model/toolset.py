@@ -238,3 +238,14 @@ def bound(variable: ContextVar[T], value: T) -> Generator[None]:
         yield
     finally:
         variable.reset(before)
+
+
+def toolset_with(variable: ContextVar[T], value: T) -> Toolset:
+    """Return a toolset without tools, whose lifespan sets a variable for all workers of its application."""
+
+    @asynccontextmanager
+    async def lifespan() -> AsyncGenerator[None]:
+        with bound(variable, value):
+            yield
+
+    return Toolset(lifespan=lifespan)

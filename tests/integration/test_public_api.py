@@ -40,13 +40,13 @@ PUBLIC = {
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.providers.aws": """
-        AwsAccount LaunchSpec LaunchedInstances TOOLS await_load_balancer balance_instances find_launch launch
-        launch_instances list_instances read_host_name route_host_name terminate use_account
+        AwsAccount LaunchSpec LaunchedInstances TOOLS account_toolset await_load_balancer balance_instances
+        find_launch launch launch_instances list_instances read_host_name route_host_name terminate
     """,
-    "countermand.tools.providers.mail": "TOOLS MailAccount SentMail send send_mail use_account",
+    "countermand.tools.providers.mail": "TOOLS MailAccount SentMail account_toolset send send_mail",
     "countermand.tools.providers.stripe": """
-        CardPayment ChargeRequest StripeAccount TOOLS authorize capture_card_payment find_authorization
-        hold_card_payment list_holds release use_account
+        CardPayment ChargeRequest StripeAccount TOOLS account_toolset authorize capture_card_payment find_authorization
+        hold_card_payment list_holds release
     """,
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel

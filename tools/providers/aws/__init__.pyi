@@ -1,5 +1,5 @@
 from countermand.tools.providers.aws.connection import AwsAccount as AwsAccount
-from countermand.tools.providers.aws.connection import use_account as use_account
+from countermand.tools.providers.aws.connection import account_toolset as account_toolset
 from countermand.tools.providers.aws.instances import LaunchedInstances as LaunchedInstances
 from countermand.tools.providers.aws.instances import LaunchSpec as LaunchSpec
 from countermand.tools.providers.aws.instances import find_launch as find_launch

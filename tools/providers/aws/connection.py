@@ -10,7 +10,6 @@ Throttling has many names; AWS sends no delay with it. Source: ``botocore/retrie
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -30,7 +29,7 @@ from pydantic.alias_generators import to_pascal
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
-from countermand.saga.model.toolset import bound
+from countermand.saga.model.toolset import Toolset, toolset_with
 from countermand.saga.pipeline.attempts import in_thread
 
 ResponseT = TypeVar("ResponseT", bound="AwsResponse")
@@ -98,9 +97,12 @@ class AwsRefused(ToolRefused):
 _account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=AwsAccount)
 
 
-def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
-    """Return a context manager in which each request gets its AWS account by calling ``account``."""
-    return bound(_account, account)
+def account_toolset(account: Callable[[], AwsAccount]) -> Toolset:
+    """Return a toolset that makes the AWS tools of its application call ``account`` for each request.
+
+    Undos run in other processes too, so list the context variables that ``account`` reads in ``undo_context``.
+    """
+    return toolset_with(_account, account)
 
 
 def visible_within() -> timedelta:

@@ -6,7 +6,6 @@ message is never sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
 """
 
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
 from email.message import EmailMessage
@@ -20,7 +19,7 @@ from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.toolset import Toolset, bound
+from countermand.saga.model.toolset import Toolset, toolset_with
 from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.decorators import irreversible
 
@@ -74,9 +73,9 @@ async def _from_environment() -> MailAccount:
 _account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account", default=_from_environment)
 
 
-def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
-    """Return a context manager in which each message gets its account from ``account()``, not the environment."""
-    return bound(_account, account)
+def account_toolset(account: Callable[[], Awaitable[MailAccount]]) -> Toolset:
+    """Return a toolset that makes the mail tool of its application call ``account`` for each message."""
+    return toolset_with(_account, account)
 
 
 async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:

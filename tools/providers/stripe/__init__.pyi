@@ -1,5 +1,5 @@
 from countermand.tools.providers.stripe.connection import StripeAccount as StripeAccount
-from countermand.tools.providers.stripe.connection import use_account as use_account
+from countermand.tools.providers.stripe.connection import account_toolset as account_toolset
 from countermand.tools.providers.stripe.payments import CardPayment as CardPayment
 from countermand.tools.providers.stripe.payments import ChargeRequest as ChargeRequest
 from countermand.tools.providers.stripe.payments import authorize as authorize

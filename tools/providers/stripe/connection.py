@@ -13,7 +13,6 @@ Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
 from fractions import Fraction
@@ -30,7 +29,7 @@ from countermand.saga.model.default_timeouts import parse_retry_after
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.toolset import bound
+from countermand.saga.model.toolset import Toolset, toolset_with
 from countermand.saga.model.types import StepContext
 
 ResponseT = TypeVar("ResponseT")
@@ -105,9 +104,12 @@ class ReplayedServerError(ToolUnavailable):
 _account: ContextVar[Callable[[], StripeAccount]] = ContextVar("account", default=StripeAccount)
 
 
-def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[None]:
-    """Return a context manager in which each request gets its account from ``account()``, not the environment."""
-    return bound(_account, account)
+def account_toolset(account: Callable[[], StripeAccount]) -> Toolset:
+    """Return a toolset that makes the Stripe tools of its application call ``account`` for each request.
+
+    Undos run in other processes too, so list the context variables that ``account`` reads in ``undo_context``.
+    """
+    return toolset_with(_account, account)
 
 
 def current_account() -> StripeAccount:

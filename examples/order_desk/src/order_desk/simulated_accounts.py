@@ -3,8 +3,6 @@
 Without ``ACCOUNTS``, the toolsets use the accounts in the environment.
 """
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import httpx2
@@ -12,11 +10,11 @@ from pydantic import SecretStr
 
 from countermand import Toolset
 from countermand.tools.providers.aws import AwsAccount
-from countermand.tools.providers.aws import use_account as use_aws
+from countermand.tools.providers.aws import account_toolset as aws_toolset
 from countermand.tools.providers.mail import MailAccount
-from countermand.tools.providers.mail import use_account as use_mail
+from countermand.tools.providers.mail import account_toolset as mail_toolset
 from countermand.tools.providers.stripe import StripeAccount
-from countermand.tools.providers.stripe import use_account as use_stripe
+from countermand.tools.providers.stripe import account_toolset as stripe_toolset
 from order_desk.client import configured_providers, providers_url
 from order_desk.order_real import TOOLSET
 from order_desk.world.wires.routes import AWS, SMTP_PORT, STRIPE
@@ -64,12 +62,10 @@ async def mail_account() -> MailAccount:
     )
 
 
-@asynccontextmanager
-async def _simulated() -> AsyncGenerator[None]:
-    async with configured_providers():
-        with use_mail(mail_account), use_stripe(stripe_account), use_aws(aws_account):
-            yield
-
-
-ACCOUNTS = Toolset(lifespan=_simulated)
+ACCOUNTS = Toolset(
+    mail_toolset(mail_account),
+    stripe_toolset(stripe_account),
+    aws_toolset(aws_account),
+    lifespan=configured_providers,
+)
 SIMULATED = Toolset(TOOLSET, ACCOUNTS)

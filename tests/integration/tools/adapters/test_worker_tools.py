@@ -106,22 +106,44 @@ async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop
 async def test_a_stripe_tool_is_rolled_back(
     graph: Graph, world: WorldUnderTest, temporal_local: Client, tmp_path: Path
 ) -> None:
-    @asynccontextmanager
-    async def account() -> AsyncGenerator[None]:
-        async with providers_at(world.url):
-            with stripe.use_account(stripe_account):
-                yield
-
+    account = Toolset(stripe.account_toolset(stripe_account), lifespan=lambda: providers_at(world.url))
     hold: JsonObject = {"amount": {"amount": 500, "currency": "usd"}, "payment_method": "pm_card_visa"}
 
     async def payments() -> object:
         return len(await world.active_effects())
 
     settings = settings_for(temporal_local, tmp_path)
-    async with Countermand(Toolset(lifespan=account), name=tmp_path.name, settings=settings) as sagas:
+    async with Countermand(account, name=tmp_path.name, settings=settings) as sagas:
         before = await roll_back(sagas, graph(stripe.TOOLS.declared, "hold_card_payment", hold), payments)
 
     assert (before, await payments()) == (1, 0)
+
+
+async def test_a_revocation_uses_the_account_of_its_call(
+    graph: Graph, world: WorldUnderTest, temporal_local: Client, tmp_path: Path
+) -> None:
+    merchant = ContextVar("merchant", default="")
+    settings = settings_for(temporal_local, tmp_path)
+
+    def account() -> stripe.StripeAccount:
+        return stripe_account() if merchant.get() == "acme" else stripe.StripeAccount()
+
+    def application() -> Countermand:
+        tools = Toolset(stripe.TOOLS, stripe.account_toolset(account))
+        connection = Toolset(lifespan=lambda: providers_at(world.url))
+        return Countermand(tools, connection, name=tmp_path.name, undo_context=[merchant], settings=settings)
+
+    hold: JsonObject = {"amount": {"amount": 500, "currency": "usd"}, "payment_method": "pm_card_visa"}
+    async with application() as sagas:
+        with bound(merchant, "acme"):
+            async with sagas.transaction() as saga:
+                await sagas.wrap(graph(stripe.TOOLS.declared, "hold_card_payment", hold)).ainvoke(GO)
+    assert len(await world.active_effects()) == 1
+
+    async with application() as sagas:
+        await sagas.arevoke(saga.id, by="olga", reason="a mistake")
+
+    assert await world.active_effects() == []
 
 
 async def test_a_call_with_invalid_arguments_rolls_the_saga_back(sagas: Countermand, graph: Graph) -> None:

@@ -8,15 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from countermand import SagaState
+from countermand import SagaState, Toolset
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.tools.providers import aws, mail, stripe
 from countermand.tools.providers.aws.connection import AwsAccount
-from countermand.tools.providers.aws.connection import use_account as use_aws
 from countermand.tools.providers.mail.tools import MailAccount
-from countermand.tools.providers.mail.tools import use_account as use_mail
 from countermand.tools.providers.stripe.connection import StripeAccount
-from countermand.tools.providers.stripe.connection import use_account as use_stripe
 from order_desk import simulated_accounts as simulated
 from order_desk.order_real import TOOLSET
 from order_desk.testing import WorldUnderTest
@@ -62,7 +60,7 @@ async def audited(saga_env: DemoEnv, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
 @pytest.fixture(autouse=True)
 async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[None]:
     """The toolsets read the environment, as in production, and find the simulated providers there."""
-    mail = await simulated.mail_account()
+    server = await simulated.mail_account()
     environment = {
         "STRIPE_API_KEY": simulated.API_KEY,
         "STRIPE_API_BASE": f"{world.url}{STRIPE}",
@@ -70,8 +68,8 @@ async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.Mo
         "AWS_ACCESS_KEY_ID": "ASIAIOSFODNN7EXAMPLE",
         "AWS_SECRET_ACCESS_KEY": simulated.SECRET_KEY,
         "AWS_SESSION_TOKEN": SESSION_TOKEN,
-        "SMTP_HOST": mail.host,
-        "SMTP_PORT": str(mail.port),
+        "SMTP_HOST": server.host,
+        "SMTP_PORT": str(server.port),
         "SMTP_TLS": "none",
         "SMTP_SENDER": SENDER,
         "SMTP_USERNAME": SENDER,
@@ -83,7 +81,12 @@ async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.Mo
     async def mail_account() -> MailAccount:
         return MailAccount()
 
-    with use_stripe(StripeAccount), use_aws(lambda: AwsAccount(region="us-east-1")), use_mail(mail_account):
+    accounts = Toolset(
+        stripe.account_toolset(StripeAccount),
+        aws.account_toolset(lambda: AwsAccount(region="us-east-1")),
+        mail.account_toolset(mail_account),
+    )
+    async with accounts.connected():
         yield
 
 
@@ -134,7 +137,7 @@ async def test_no_error_repeats_a_credential_with_a_line_end(
         tool = TOOLSET[step.tool]
         try:
             # Another region, because clients keep their credentials.
-            with use_aws(lambda: AwsAccount(region="eu-west-1")):
+            async with aws.account_toolset(lambda: AwsAccount(region="eu-west-1")).connected():
                 await tool.forward(a_call(), tool.args.model_validate(step.args))
         except (ToolRefused, ToolUnavailable) as error:
             errors[step.tool] = "".join(traceback.format_exception(error))

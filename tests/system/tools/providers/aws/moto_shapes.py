@@ -5,7 +5,7 @@ and can't filter by them, so only the world judges idempotency.
 """
 
 import sys
-from collections.abc import Generator
+from collections.abc import AsyncGenerator
 from datetime import timedelta
 from pathlib import Path
 from subprocess import Popen
@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing import until
 from countermand.testing.servers import servers_group
-from countermand.tools.providers.aws.connection import AwsAccount, AwsResponse, call, use_account
+from countermand.tools.providers.aws.connection import AwsAccount, AwsResponse, account_toolset, call
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -43,7 +43,7 @@ IMAGE = "ami-12c6146b"
 
 
 @pytest.fixture
-def moto() -> Generator[str]:
+async def moto() -> AsyncGenerator[str]:
     """The URL of a server, to which the tools are connected."""
     port, uv = str(free_port()), Path(sys.executable).with_name("uv")
     command = [uv, "tool", "run", "--from", "moto[server]>=5.2,<6", "moto_server", "-H", "127.0.0.1", "-p", port]
@@ -56,8 +56,9 @@ def moto() -> Generator[str]:
         secret_access_key=secret,
         visible_within=timedelta(seconds=1),
     )
-    with use_account(lambda: account), Popen(command, process_group=servers_group()) as server:
-        yield url
+    with Popen(command, process_group=servers_group()) as server:  # noqa: ASYNC220 - it returns at once
+        async with account_toolset(lambda: account).connected():
+            yield url
         server.terminate()
 
 
