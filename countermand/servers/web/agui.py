@@ -191,8 +191,8 @@ class AgUiRun:
             yield ToolCallEndEvent(tool_call_id=call_id)
         if step.outcome is not None and call_id not in self._results_sent:
             self._results_sent.add(call_id)
-            # A call that was refused, or whose outcome is unknown, has a message in place of a result.
-            content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
+            # A customer gets no result, and a call that was refused, or whose outcome is unknown, has none.
+            content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}".removesuffix(": ")
             yield ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
 
 

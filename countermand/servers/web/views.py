@@ -126,7 +126,7 @@ class SagaView(FrozenModel):
         )
 
     def shown(self, *, with_errors: bool) -> JsonObject:
-        """Return the view as JSON values. Without ``with_errors``, as for customers, exception texts are removed."""
+        """Return the view as JSON values. Without ``with_errors``, as for customers, it has no results or errors."""
         if with_errors:
             return as_json(self)
         cause = self.cause.for_customer(self.transaction or self.id) if self.cause else None
@@ -140,7 +140,8 @@ def _for_customer(step: StepView) -> StepView:
     message = without_json(step.message) if step.refused else ""
     # The values that a call would overwrite are for its approver, and may be another customer's.
     approval = step.approval and step.approval.model_copy(update={"args": step.args, "current": None})
-    return step.model_copy(update={"message": message, "approval": approval})
+    # So may any part of a result that the agent has not told them, such as an artifact, or what a node has fetched.
+    return step.model_copy(update={"message": message, "approval": approval, "result": None, "subjects": ()})
 
 
 def step_views(

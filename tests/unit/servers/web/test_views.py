@@ -5,8 +5,10 @@ from datetime import UTC, datetime
 import pytest
 
 from countermand import SagaReport, SagaState, Toolset
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.servers.web.views import SagaView, step_views
+from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
+from countermand.servers.web.views import ReferencedObjectView, SagaView, step_views
 
 
 @pytest.mark.parametrize("is_staff", [False, True])
@@ -27,3 +29,17 @@ def test_only_staff_see_the_values_that_an_approval_would_overwrite(*, is_staff:
     view = SagaView(id=report.id, state=report.state, running=True, steps=step_views(Toolset(), [], report, {}))
 
     assert ("Bob Miller" in str(view.shown(with_errors=is_staff))) == is_staff
+
+
+@pytest.mark.parametrize("is_staff", [False, True])
+def test_only_staff_see_results(*, is_staff: bool) -> None:
+    result: JsonObject = {"result": ["Room 7 is yours.", {"previous_guest": "Bob Miller"}]}
+    call = StepContext(saga_id="chat/t1", step_no=1, key="1")
+    recorded = RecordedStep(
+        tool="take_room", call=call, args={"room": 7}, result=result, outcome=CallOutcome.DONE, stray_attempt=False
+    )
+    (step,) = step_views(Toolset(), [recorded], None, {})
+    step = step.model_copy(update={"subjects": (ReferencedObjectView(tool="take_room", result=result),)})
+    view = SagaView(id=call.saga_id, state=SagaState.OPEN, running=True, steps=(step,))
+
+    assert str(view.shown(with_errors=is_staff)).count("Bob Miller") == (2 if is_staff else 0)
