@@ -10,14 +10,16 @@ a guess, and it can only stop a run.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
+from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.runnables import RunnableWithFallbacks
 from langchain_core.runnables.base import RunnableBindingBase
 from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.internals import AnyGraph, middleware_of
 from countermand.agents.langgraph.tool_arguments import parameters_of
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind
 from countermand.tools import name_index
@@ -29,14 +31,42 @@ HANDOFF_DESTINATION = "__handoff_destination"
 """The entry of a tool's metadata by which ``langgraph-swarm`` and ``langgraph-supervisor`` mark their handoffs."""
 
 
-def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
-    """The ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
+def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, object]]:
+    """The runnable of each node with its graph, also in the subgraphs that LangGraph has found in the nodes."""
     for node in graph.nodes.values():
-        if isinstance(runnable := unwrapped(node.bound), ToolNode):
-            yield runnable
+        yield graph, unwrapped(node.bound)
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
-                yield from tool_nodes_in(cast("AnyGraph", subgraph))
+                yield from _nodes_in(cast("AnyGraph", subgraph))
+
+
+def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
+    """The ``ToolNode``s of a graph and its subgraphs."""
+    return (runnable for _, runnable in _nodes_in(graph) if isinstance(runnable, ToolNode))
+
+
+def check_reviews(graph: AnyGraph) -> None:
+    """Raise ``ToolDeclarationError`` if a model could avoid the review of a call by making it in a plan script.
+
+    LangChain's ``HumanInTheLoopMiddleware`` sees only the calls in a model's message.
+    """
+    for agent, runnable in _nodes_in(graph):
+        middleware = middleware_of(runnable)
+        if not isinstance(middleware, HumanInTheLoopMiddleware):
+            continue
+        reviewed = middleware.interrupt_on.keys()
+        unreviewed = [tool for tool in all_tools_in(agent) if tool.name not in reviewed]
+        for tool in unreviewed:
+            if bypassed := reviewed & {inner.name for inner in _declared_among([tool])}:
+                raise ToolDeclarationError(
+                    f"{tool.name} would call {min(bypassed)!r} without the review of HumanInTheLoopMiddleware: "
+                    f"declare that tool with approval='always' instead, or add {tool.name!r} to interrupt_on"
+                )
+
+
+def all_tools_in(graph: AnyGraph) -> list[BaseTool]:
+    """The tools in the tool nodes of a graph and its subgraphs, declared or not."""
+    return [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
 
 
 def unwrapped(runnable: object) -> object:
@@ -54,10 +84,9 @@ def tools_in(graph: AnyGraph) -> dict[str, SagaTool]:
     """The declared tools in the tool nodes of a graph and its subgraphs, except different ones that share a name."""
     by_name: dict[str, SagaTool] = {}
     ambiguous: set[str] = set()
-    for node in tool_nodes_in(graph):
-        for tool in _declared_among(node.tools_by_name.values()):
-            if by_name.setdefault(tool.name, tool).declaration is not tool.declaration:
-                ambiguous.add(tool.name)
+    for tool in _declared_among(all_tools_in(graph)):
+        if by_name.setdefault(tool.name, tool).declaration is not tool.declaration:
+            ambiguous.add(tool.name)
     return {name: tool for name, tool in by_name.items() if name not in ambiguous}
 
 
@@ -71,8 +100,7 @@ def _declared_among(tools: Iterable[object]) -> Iterator[SagaTool]:
 
 def handoffs_in(graph: AnyGraph) -> set[str]:
     """The names of a graph's tools that are marked as handoffs."""
-    tools = [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
-    return {tool.name for tool in tools if HANDOFF_DESTINATION in (tool.metadata or {})}
+    return {tool.name for tool in all_tools_in(graph) if HANDOFF_DESTINATION in (tool.metadata or {})}
 
 
 class GraphTools:

@@ -231,6 +231,11 @@ def current_messages() -> Sequence[object]:
     return ()
 
 
+def middleware_of(runnable: object) -> object:
+    """The object whose method a node runs, or None. ``create_agent`` makes a node of each hook of a middleware."""
+    return getattr(getattr(runnable, "func", None), "__self__", None)
+
+
 def is_pause(error: BaseException | None) -> bool:
     """Whether an error only pauses the run: an interrupt, or an invalid resume value, which can be corrected."""
     if isinstance(error, errors.GraphInterrupt):

@@ -24,6 +24,7 @@ from langgraph.types import Command, GraphOutput
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope, task_ids
+from countermand.agents.langgraph.graph_tools import check_reviews
 from countermand.agents.langgraph.internals import (
     CACHE,
     AnyGraph,
@@ -98,6 +99,7 @@ def wrap(graph: GraphT, wrapping: WrapArguments) -> GraphT:
     if wrapping.options.on_rollback == "return" and "messages" not in graph.output_channels:
         raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
     check_supported()
+    check_reviews(graph)
     for inner in nested_options(graph):
         nest(inner, [wrapping.options], in_graph=True)
     # On the class, the wrapping survives LangGraph's copies of the graph.

@@ -26,7 +26,7 @@ from pydantic import JsonValue
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.tool_runner import running_tool
-from countermand.agents.langgraph.graph_tools import tool_nodes_in
+from countermand.agents.langgraph.graph_tools import all_tools_in
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.run_recorder import (
@@ -357,8 +357,8 @@ class ToolResultPlayer(RunRecorder):
 
 def undeclared_tools_in(graph: AnyGraph | None) -> list[BaseTool]:
     """The undeclared tools of a graph's tool nodes."""
-    nodes = tool_nodes_in(graph) if graph else ()
-    return [tool for node in nodes for tool in node.tools_by_name.values() if not isinstance(tool, SagaTool)]
+    tools = all_tools_in(graph) if graph else ()
+    return [tool for tool in tools if not isinstance(tool, SagaTool)]
 
 
 def _restored(results: AnyResultSerializer, recorded: JsonObject) -> object:

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import ToolCallLimitMiddleware, wrap_tool_call
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolCallLimitMiddleware, wrap_tool_call
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import InjectedToolArg
@@ -90,6 +90,23 @@ async def test_a_failed_script_fails_its_run(sagas: Countermand, desk: Desk, lin
     with pytest.raises(SagaRolledBack, match=why):
         await sagas.wrap(programmer([desk.book], f"book(what='a')\n{line}", "book(what='b')")).ainvoke(GO, THREAD)
     assert (desk.made, desk.booked) == (["a"], [])
+
+
+@pytest.mark.parametrize("is_subgraph", [False, True])
+def test_a_script_may_not_bypass_a_review(sagas: Countermand, desk: Desk, *, is_subgraph: bool) -> None:
+    agent = programmer([desk.book], "book(what='a')", middleware=[HumanInTheLoopMiddleware({"book": True})])
+    with pytest.raises(ToolDeclarationError, match="would call 'book' without the review"):
+        sagas.wrap(chain(agent) if is_subgraph else agent).invoke(GO, THREAD)
+    assert desk.made == []
+
+
+def test_a_review_of_the_script_covers_its_calls(sagas: Countermand, desk: Desk) -> None:
+    review = HumanInTheLoopMiddleware({"book": True, "run_plan_script": True})
+    agent = sagas.wrap(programmer([desk.book], "book(what='a')", middleware=[review]))
+    agent.invoke(GO, THREAD)
+    assert desk.made == []
+    agent.invoke(APPROVE, THREAD)
+    assert desk.booked == ["a"]
 
 
 def test_a_failed_script_fails_a_run_that_hides_the_error(sagas: Countermand, desk: Desk) -> None:
