@@ -14,6 +14,7 @@ from hashlib import sha256
 from typing import Literal
 
 from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException
+from email_validator import EmailNotValidError, validate_email
 from langchain_core.tools import tool
 from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
@@ -92,7 +93,9 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     account = await get_account()
     if not account.host or account.sender is None:
         raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")
-    message = _compose(call, sender=account.sender, to=to, subject=subject, body=body)
+    sender = _as_ascii(account.sender)
+    recipient = _as_ascii(to)
+    message = _compose(call, sender=sender, to=recipient, subject=subject, body=body)
 
     server = SMTP(
         hostname=account.host,
@@ -104,11 +107,20 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
         timeout=_TIMEOUT,
     )
     try:
-        await _open_envelope(server, sender=account.sender, to=to)
+        await _open_envelope(server, sender=sender, to=recipient)
         await _hand_over(server, message)
     finally:
         server.close()
     return SentMail(message_id=message["Message-ID"], to=to)
+
+
+def _as_ascii(address: str) -> str:
+    """Encode an address's domain for SMTP, by IDNA 2008. Python's own codec would turn straße.de into strasse.de."""
+    try:
+        parsed = validate_email(address, check_deliverability=False)
+    except EmailNotValidError as error:
+        raise ToolRefused(f"not sent: {error}") from None
+    return f"{parsed.local_part}@{parsed.ascii_domain}"
 
 
 def _compose(call: StepContext, *, sender: str, to: str, subject: str, body: str) -> EmailMessage:

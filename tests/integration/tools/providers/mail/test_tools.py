@@ -22,6 +22,12 @@ async def test_a_mail_fulfils_the_contract(world: WorldUnderTest) -> None:
     assert await check_tool(send_mail, a_mail, WiresUnderTest(world)) == []
 
 
+@pytest.mark.parametrize("to", ["ada@bücher.de", "ada@xn--bcher-kva.de", "ada@straße.de"])
+async def test_a_mail_is_sent_to_an_international_domain(world: WorldUnderTest, to: str) -> None:
+    await send_mail.declaration.forward(a_call(), SendMail(to=to, subject="Your order", body="Thank you."))
+    assert len(await world.active_effects()) == 1
+
+
 async def test_a_mail_whose_answer_was_lost_is_not_sent_again(world: WorldUnderTest) -> None:
     call = a_call()
     await world.fault("smtp.send", "drop", effect="after", nth=1)
