@@ -307,7 +307,9 @@ class _FaultCheck:
                 saga_ids.append(await self.driver.converse(run))
                 states.append(await run.injector.state())
                 writes = run.injector.writes
-                finding = next(chain(self._misjudged(run, writes), _counters_among(writes)), None)
+                # An update rightly changes nothing if an earlier customer has set the same value.
+                must_change = [write for write in writes if not (write.tool.is_restorable and write.was_accepted)]
+                finding = next(chain(self._misjudged(run, must_change), _counters_among(writes)), None)
                 if finding or not self._has_repeated(run, times):
                     # It is no fault if the first customer has taken the only seat.
                     await run.observed.revoke(run.observed.saga_ids)

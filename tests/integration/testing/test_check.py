@@ -663,6 +663,22 @@ def test_an_obvious_inverse_that_is_wrong_is_found(name: str) -> None:
     assert check_tracker(tracker, *WRONG_INVERSES[name](tracker), InjectedFault.NONE)
 
 
+def test_an_update_may_return_the_old_value_to_other_customers() -> None:
+    tracker = Tracker()
+
+    @restorable(
+        read=lambda call: only(tracker.get(call.args["number"]), "title"),
+        write=lambda call: tracker.update(call.args["number"], call.value),
+        locks="issue:{args.number}",
+    )
+    def rename(number: int, title: str) -> dict[str, str]:
+        old = tracker.issues[number]["title"]
+        tracker.update(number, {"title": title})
+        return {"was": old}
+
+    assert check_tracker(tracker, rename, {"number": 1, "title": "ours"}, InjectedFault.OTHER_CUSTOMERS) == ""
+
+
 @pytest.mark.nightly
 def test_a_restorable_tool_passes_every_fault() -> None:
     tracker = Tracker()
