@@ -9,16 +9,18 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecution
 
-from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.runs import APPLICATION_SAGA
+from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_USER, if_found, owner_query
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import EffectKind, FrozenModel
-from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of
+from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject
+from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of, origin_labels
 from countermand.saga.records.store import records_of
 
 _MAX_RUNNING = 5_000
@@ -146,11 +148,25 @@ async def _list_item_from_history(client: Client, saga: _RunningSaga) -> SagaLis
         if tool is None or tool.effect is not EffectKind.READ:
             effects.append(step)
 
+    labels: dict[str, str] = {}
+    if history and steps:
+        thread = await _thread_of(client, history.events[0])
+        labels = origin_labels(steps[0].call, thread=thread, task_queue=saga.run.task_queue)
+
     return SagaListItem(
-        **contents_of(saga.id, saga.state, effects, tools).model_dump(),
+        **contents_of(saga.id, saga.state, effects, tools, labels=labels).model_dump(),
         id=saga.id,
         user=saga.user,
         state=saga.state,
         cause=None,
         started=saga.run.start_time,
     )
+
+
+async def _thread_of(client: Client, first: HistoryEvent) -> str:
+    """The thread of a wrapped graph's saga. Any other saga has none, or has its conversation in its steps."""
+    started = first.workflow_execution_started_event_attributes
+    if started.workflow_type.name != APPLICATION_SAGA:
+        return ""
+    start = await decode(client.data_converter, started.input, JsonObject)
+    return str(start.get("thread", ""))

@@ -17,12 +17,13 @@ from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.exception_formatting import as_title
+from countermand.saga.model.ids import BATCH_QUEUE
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, FrozenModel
+from countermand.saga.model.types import CallOutcome, FrozenModel, StepContext
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 """A field's name in the summary that a tool declares, such as ``{city}``."""
@@ -125,6 +126,13 @@ def contents_of(
     money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(shown, tools).items())
     summary = masked(_summary(shown, tools))[:_LONGEST_SUMMARY]
     return SearchableContents(summary=summary, money=money, terms=terms)
+
+
+def origin_labels(first_call: StepContext, *, thread: str, task_queue: str) -> dict[str, str]:
+    """Return the labels that a saga has from its start: who has started it, in which thread and application."""
+    starter = first_call.started_by or first_call.principal
+    # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
+    return {"starter": starter.user or "", "thread": thread, "queue": task_queue.removesuffix(BATCH_QUEUE)}
 
 
 def _was_refused_or_undone(step: RecordedStep) -> bool:

@@ -44,7 +44,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, jobs, statements
 from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
-from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery, contents_of, term
+from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery, contents_of, origin_labels, term
 from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
@@ -414,16 +414,8 @@ def records_of(client: Client) -> SagaRecordStore:
 
 async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     """Build a closed saga's ``SagaRecordWrite``: its search terms, and its list item, body and claims in envelopes."""
-    # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
-    queue = saga.task_queue.removesuffix(BATCH_QUEUE)
-    starter = saga.first_call.started_by or saga.principal
-    labels = {
-        "starter": starter.user or "",
-        "thread": saga.thread,
-        "build": saga.build,
-        "queue": queue,
-        "request": saga.request,
-    }
+    labels = origin_labels(saga.first_call, thread=saga.thread, task_queue=saga.task_queue)
+    labels |= {"build": saga.build, "request": saga.request}
     contents = contents_of(saga.id, saga.state, saga.steps or saga.repeated, tools_of(client), labels=labels)
     if not saga.steps:
         contents = contents.model_copy(update={"summary": f"Already done: {contents.summary}", "money": ()})
