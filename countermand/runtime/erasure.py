@@ -18,6 +18,7 @@ from sqlalchemy import Connection, select
 from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
+from temporalio.service import RPCError
 
 from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch
 from countermand.agents.chat.session_state import TurnState, turn_id_of
@@ -96,7 +97,7 @@ async def forget(
     Temporal deletes in the background, usually within a minute.
 
     Raises:
-        ErasureRefused: A saga or a batch of the user has not ended, or Redis is unavailable.
+        ErasureRefused: A saga or a batch of the user has not ended, or Redis or a worker is unavailable.
         TemporalUnreachable: Temporal's lists are too far behind to show all the user's sagas.
     """
     owner = Principal(user=user, tenant=tenant)
@@ -202,7 +203,13 @@ async def _ids_of_turns(client: Client, store: ConversationStore, sessions: set[
     for session in sessions:
         ids.update(turn_id_of(session, turn) for turn in range(1, await store.count_turns(session) + 1))
         handle = client.get_workflow_handle(session)
-        status = await if_found(handle.query(ChatSession.status))
+        try:
+            status = await if_found(handle.query(ChatSession.status))
+        except RPCError as error:
+            raise ErasureRefused(
+                f"no worker responds for the conversation {session}, so nothing was erased: start your application, "
+                f"or 'countermand worker' ({error})"
+            ) from error
         if not status or not status.turns:
             continue
 

@@ -44,7 +44,7 @@ from countermand.agents.langgraph.transaction.run_recorder import read_conversat
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer
 from countermand.runtime.databases import open_checkpoints, salts_location
-from countermand.runtime.erasure import forget
+from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.log import SaltStore
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.policy.approvals import decide_approval
@@ -161,6 +161,25 @@ async def test_a_conversation_is_erased_after_temporal_has_deleted_it(
             await forget(client, redis, salts, store, user=user)
 
             assert [session for session in (expired, others) if [*store.list(_thread(session))]] == [others]
+
+
+@pytest.mark.real_temporal
+@pytest.mark.nightly
+async def test_an_erasure_without_a_worker_is_refused(sagas: Countermand, desk: Desk, valkey: RedisServer) -> None:
+    user = uuid.uuid4().hex
+    async with Countermand(name=user, settings=sagas.settings) as worker:
+        served = worker.serve(desk.agent(), name="talker")
+        await worker.chat(served, session=user, principal=Principal(user=user)).asay("hello")
+
+    async with RedisConnection(valkey.url, PATIENT) as redis:
+        with (
+            closing(SaltStore(salts_location(sagas.settings))) as salts,
+            closing(open_checkpoints(sagas.settings)) as store,
+        ):
+            with pytest.raises(ErasureRefused, match="no worker responds"):
+                await forget(await sagas.client(), redis, salts, store, user=user)
+
+            assert [*store.list(_thread(user))]
 
 
 def _thread(session: str) -> Any:
