@@ -29,8 +29,9 @@ async def test_an_open_saga_is_found_by_its_origin(sagas: Countermand) -> None:
         found = await search_sagas(client, TenantScope(), SagaQuery.model_validate(filters))
         return [saga.state for saga in found]
 
-    graph: Any = StateGraph(MessagesState).add_node("ask", book_and_ask).add_edge(START, "ask").compile(InMemorySaver())
-    agent = sagas.wrap(graph, principal=Principal(user=name), keep_open=True)
+    builder: Any = StateGraph(MessagesState)
+    graph = builder.add_node(book_and_ask).add_edge(START, "book_and_ask").compile(InMemorySaver())
+    agent = sagas.wrap(graph, principal=Principal(user=name), on_interrupt="hold")
     await agent.ainvoke(GO, {"configurable": {"thread_id": name}})
     await until(partial(states, user=name))
 

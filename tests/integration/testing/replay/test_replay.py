@@ -173,8 +173,11 @@ async def test_real_tools_write_to_the_store_that_their_undos_use(sagas: Counter
     def notes() -> object:
         return {item.key: item.value for item in store.search(("notes",))}
 
+    def take_note(_state: object) -> None:
+        note.invoke({"name": "ada"})
+
     sagas.add(note)
-    graph = graph_of(sagas, lambda _state: note.invoke({"name": "ada"})).copy({"store": store})
+    graph = graph_of(sagas, take_note).copy({"store": store})
     path = await recorded(sagas, graph, "go")
     store.delete(("notes",), "ada")
 
