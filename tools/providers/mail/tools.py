@@ -6,7 +6,6 @@ message is never sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
 """
 
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
 from email.message import EmailMessage
@@ -15,12 +14,13 @@ from hashlib import sha256
 from typing import Literal
 
 from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException
+from email_validator import EmailNotValidError, validate_email
 from langchain_core.tools import tool
 from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.toolset import Toolset, bound
+from countermand.saga.model.toolset import Toolset, toolset_with
 from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.decorators import irreversible
 
@@ -74,9 +74,9 @@ async def _from_environment() -> MailAccount:
 _account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account", default=_from_environment)
 
 
-def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
-    """Return a context manager in which each message gets its account from ``account()``, not the environment."""
-    return bound(_account, account)
+def account_toolset(account: Callable[[], Awaitable[MailAccount]]) -> Toolset:
+    """Return a toolset that makes the mail tool of its application call ``account`` for each message."""
+    return toolset_with(_account, account)
 
 
 async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:
@@ -93,7 +93,9 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     account = await get_account()
     if not account.host or account.sender is None:
         raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")
-    message = _compose(call, sender=account.sender, to=to, subject=subject, body=body)
+    sender = _as_ascii(account.sender)
+    recipient = _as_ascii(to)
+    message = _compose(call, sender=sender, to=recipient, subject=subject, body=body)
 
     server = SMTP(
         hostname=account.host,
@@ -105,11 +107,20 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
         timeout=_TIMEOUT,
     )
     try:
-        await _open_envelope(server, sender=account.sender, to=to)
+        await _open_envelope(server, sender=sender, to=recipient)
         await _hand_over(server, message)
     finally:
         server.close()
     return SentMail(message_id=message["Message-ID"], to=to)
+
+
+def _as_ascii(address: str) -> str:
+    """Encode an address's domain for SMTP, by IDNA 2008. Python's own codec would turn straße.de into strasse.de."""
+    try:
+        parsed = validate_email(address, check_deliverability=False)
+    except EmailNotValidError as error:
+        raise ToolRefused(f"not sent: {error}") from None
+    return f"{parsed.local_part}@{parsed.ascii_domain}"
 
 
 def _compose(call: StepContext, *, sender: str, to: str, subject: str, body: str) -> EmailMessage:
