@@ -33,7 +33,7 @@ from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
 from countermand.saga.pipeline.inner_calls import OuterAttempt, outer_attempt
 from countermand.tools.adapters.result_serialization import as_json
-from countermand.tools.adapters.saga_tool import block_scope, reads_for_saga
+from countermand.tools.adapters.saga_tool import block_scope, reading_for_saga
 from countermand.tools.callbacks import Function
 from countermand.tools.results import held_result
 
@@ -214,11 +214,11 @@ def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awa
             for variable, value in variables.items():
                 stack.enter_context(bound(variable, value))
             stack.enter_context(bound(held_result, context.held()))
-            stack.enter_context(bound(reads_for_saga, value=True))
             stack.enter_context(bound(thread_of_call, context.thread))
             if context.settings:
                 # This is where ``ensure_config`` and a ``RunnableConfig`` parameter get their ``configurable``.
                 stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
+            stack.enter_context(reading_for_saga())
             return await function(call, *arguments)
 
     return run

@@ -13,7 +13,7 @@ import inspect
 import json
 import sys
 from collections.abc import Awaitable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -31,7 +31,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.toolset import runs_on_worker
+from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, StepContext
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.inner_calls import OuterAttempt, OuterCall, outer_attempt
@@ -188,8 +188,22 @@ class TransactionScope(Protocol):
 block_scope: ContextVar[TransactionScope | None] = ContextVar("countermand_scope", default=None)
 """The scope of the ``with sagas.transaction()`` around the running code."""
 
-reads_for_saga: ContextVar[bool] = ContextVar("countermand_reads_for_saga", default=False)
-"""Whether a saga has called the running code, as it calls a probe or a ``check``. No policy applies to its reads."""
+TASK = "langgraph_checkpoint_ns"
+"""The key of a config's metadata that identifies a task of a graph."""
+
+_trusted_task: ContextVar[str | None] = ContextVar("countermand_trusted_task", default=None)
+
+
+def reading_for_saga() -> AbstractContextManager[None]:
+    """Surround code that a saga calls, such as a probe or a ``check``. No policy applies to that code's own reads.
+
+    A graph that it runs is not exempt, since a model may choose the reads of that graph.
+    """
+    return bound(_trusted_task, _task_in(ensure_config()))
+
+
+def _task_in(config: RunnableConfig) -> str:
+    return config.get("metadata", {}).get(TASK, "")
 
 
 def current_scope(config: RunnableConfig | None = None) -> TransactionScope | None:
@@ -419,7 +433,7 @@ class SagaTool(WrappingTool):
 
         if self.declaration.effect is EffectKind.READ:
             # A thread of a pool has no scope either, and must not skip ``owns``. Nor may a model within a ``check``.
-            is_trusted = reads_for_saga.get() and invocation.call_id is None
+            is_trusted = _trusted_task.get() == _task_in(invocation.config) and invocation.call_id is None
             may_run = is_trusted or not self.declaration.needs_guard
         else:
             # An undo may call a declared tool, such as the agent's own ``cancel_booking``.

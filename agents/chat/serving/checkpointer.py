@@ -37,7 +37,7 @@ from langgraph.checkpoint.base import (
 from typing_extensions import override
 
 from countermand.agents.chat.session_state import turn_id_of
-from countermand.agents.langgraph.calls.scope import TASK, CallScope
+from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.internals import TranscriptChannelConverter
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, Transaction
@@ -53,7 +53,7 @@ from countermand.cache.values import CachedCheckpoint
 from countermand.saga.client.loop_bridge import SyncCaller
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import EffectKind, FrozenModel
-from countermand.tools.adapters.saga_tool import DECLARED, current_scope
+from countermand.tools.adapters.saga_tool import DECLARED, TASK, current_scope
 
 _WRITE_LEASE = 1.5
 """Seconds for which a run may start writes after it has asked Temporal whether it is current."""

@@ -19,7 +19,7 @@ from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
 from typing_extensions import override
 
-from countermand.agents.langgraph.calls.scope import TASK
+from countermand.tools.adapters.saga_tool import TASK
 
 _Namespace = tuple[str, ...]
 """The path of a subgraph."""

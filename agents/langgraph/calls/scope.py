@@ -41,10 +41,7 @@ from countermand.saga.policy.calls import describe_invalid_arguments
 from countermand.saga.policy.taint import has_traced_values, untrusted_values
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.result_serialization import as_json
-from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation, error_in
-
-TASK = "langgraph_checkpoint_ns"
-"""The key of a config's metadata that identifies a task of a graph."""
+from countermand.tools.adapters.saga_tool import TASK, SagaTool, ToolInvocation, error_in
 
 
 def task_ids(config: RunnableConfig | None) -> list[str]:

@@ -20,10 +20,9 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.reports import SagaReport, SagaState
-from countermand.saga.model.toolset import bound
 from countermand.saga.policy.limits import check_session
 from countermand.saga.recovery.saga_reader import read_saga
-from countermand.tools.adapters.saga_tool import reads_for_saga
+from countermand.tools.adapters.saga_tool import reading_for_saga
 from countermand.tools.callbacks import call_for_future
 
 
@@ -94,12 +93,12 @@ async def check_result(check: CommitCheck, state: object, transaction: Transacti
         return await asyncio.wait_for(verdict, seconds)
 
     def in_sync_run() -> object:
-        with bound(reads_for_saga, value=True):
+        with reading_for_saga():
             verdict = run_check()
             return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
 
     async def in_async_run() -> object:
-        with bound(reads_for_saga, value=True):
+        with reading_for_saga():
             # A sync check must not block the application's event loop.
             verdict = await asyncio.wait_for(asyncio.to_thread(run_check), seconds)
             return await awaited(verdict) if inspect.isawaitable(verdict) else verdict

@@ -32,7 +32,7 @@ from countermand.agents.langgraph.calls.parallel_calls import (
     ParallelCallSlot,
     ParallelCallStatus,
 )
-from countermand.agents.langgraph.calls.scope import TASK, CallScope
+from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId
 from countermand.agents.langgraph.internals import (
@@ -63,7 +63,7 @@ from countermand.agents.langgraph.tracking.malformed_calls import reject_call
 from countermand.agents.langgraph.tracking.pauses import PauseTracker, waits_for_call
 from countermand.agents.langgraph.transaction.rollback_notices import unanswered_calls
 from countermand.saga.model.errors import CountermandError
-from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
+from countermand.tools.adapters.saga_tool import DECLARED, TASK, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph whose refusals roll nothing back marks its tasks."""

@@ -13,6 +13,7 @@ from temporalio.client import Client
 
 from countermand.agents.chat.session_state import parse_turn_id, turn_id_of
 from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.workflows.run_io import INTERRUPT
 from countermand.agents.messages import WithdrawnTurns
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.steps import RecordedStep, recorded_steps
@@ -139,8 +140,11 @@ def _for_customer(step: StepView) -> StepView:
     # A tool's own refusal, such as "sold out", is meant for the user. Any other message may be an exception's.
     message = without_json(step.message) if step.refused else ""
     # The values that a call would overwrite are for its approver, and may be another customer's.
-    approval = step.approval and step.approval.model_copy(update={"args": step.args, "current": None})
-    # So may any part of a result that the agent has not told them, such as an artifact, or what a node has fetched.
+    approval = step.approval and step.approval.model_copy(update={"current": None})
+    # A graph's own question is written for its user, and may have a link with a token. A call's secrets are masked.
+    if approval and approval.tool != INTERRUPT:
+        approval = approval.model_copy(update={"args": step.args})
+    # A result may have more than the agent has told the user, such as an artifact, or what a node has fetched.
     return step.model_copy(update={"message": message, "approval": approval, "result": None, "subjects": ()})
 
 

@@ -61,7 +61,8 @@ def test_a_resend_after_the_undo_of_a_part_has_a_new_key() -> None:
 @pytest.mark.parametrize("fault", ["none", "half"])
 def test_the_late_copy_of_an_undo_hits_no_later_order(fault: WriteFault) -> None:
     declared = Declaration(probe="key", undo_by_id=False, locks=True)
-    sagas = (saga(fault, fails=True), saga(at=2))
+    # After "half", the undo of that part rules out a resend.
+    sagas = (saga(fault, fails=fault == "none"), saga(at=2))
 
     assert states(Scenario(declared, sagas, Behaviour(rows=2), undo_faults=1)) == [
         SagaState.COMPENSATED,

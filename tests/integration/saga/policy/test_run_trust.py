@@ -187,14 +187,18 @@ async def test_a_check_may_call_a_read_that_declares_owns(sagas: Countermand, de
     assert desk.booked == ["seat"]
 
 
-def test_a_model_within_a_check_does_not_skip_owns(sagas: Countermand, desk: Desk) -> None:
+@pytest.mark.parametrize("has_call_id", [True, False])
+def test_a_model_within_a_check_does_not_skip_owns(sagas: Countermand, desk: Desk, *, has_call_id: bool) -> None:
     shown: list[str] = []
 
     @read_only(owns=lambda _: False)
     def show_order(what: str) -> None:
         shown.append(what)
 
-    judge = desk.agent("show_order:grace", tools=[show_order])
+    def hand_written_tool_node(_state: object) -> None:
+        show_order("grace")
+
+    judge = desk.agent("show_order:grace", tools=[show_order]) if has_call_id else chain(hand_written_tool_node)
     with pytest.raises(SagaRolledBack, match="NoTransaction"):
         sagas.wrap(desk.agent("book:seat"), check=lambda _state, _report: bool(judge.invoke(GO))).invoke(GO)
 

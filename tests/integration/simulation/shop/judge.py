@@ -137,10 +137,9 @@ class Outcome:
         if declared.key:
             return self._ends_in_time(order)
         is_partial = any(fault.kind == "half" for fault in order.faults)
-        if declared.probe is None or (is_partial and declared.irreversible and not declared.resumes):
-            return False
-        if is_partial and declared.relies_on_locks and scenario.undo_faults and not declared.resumes:
-            # The undo of the part may land again, and would then remove the resend's effect.
+        # An undo that may land again would remove the resend's effect.
+        cannot_undo_part = declared.irreversible or (declared.relies_on_locks and scenario.undo_faults)
+        if declared.probe is None or (is_partial and cannot_undo_part and not declared.resumes):
             return False
         if declared.probe == "key":
             return self._ends_in_time(order)

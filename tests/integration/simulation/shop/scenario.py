@@ -85,7 +85,7 @@ class Declaration:
 
     @property
     def relies_on_locks(self) -> bool:
-        """Whether only the locks keep an undo from hitting a later order. The shop then lets a failed undo land late."""
+        """Whether only the locks keep an undo from hitting a later order. Its failed undos then land late."""
         return self.locks and not (self.undo_by_id or self.undo_by_key)
 
 

@@ -43,3 +43,22 @@ def test_only_staff_see_results(*, is_staff: bool) -> None:
     view = SagaView(id=call.saga_id, state=SagaState.OPEN, running=True, steps=(step,))
 
     assert str(view.shown(with_errors=is_staff)).count("Bob Miller") == (2 if is_staff else 0)
+
+
+@pytest.mark.parametrize(("tool", "is_shown"), [("interrupt", True), ("pay", False)])
+def test_a_customer_reads_a_token_only_in_a_question_to_them(tool: str, *, is_shown: bool) -> None:
+    request = ApprovalRequest(
+        id="chat/t1:1",
+        tool=tool,
+        agent=None,
+        args={"question": "Please confirm at https://bank.example/3ds?token=a81f3c"},
+        digest="",
+        rule="interrupt",
+        cost=None,
+        undo="",
+        expires=datetime.now(UTC),
+    )
+    report = SagaReport(id="chat/t1", state=SagaState.OPEN, approvals=(request,))
+    view = SagaView(id=report.id, state=report.state, running=True, steps=step_views(Toolset(), [], report, {}))
+
+    assert ("a81f3c" in str(view.shown(with_errors=False))) == is_shown
