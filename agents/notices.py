@@ -33,6 +33,7 @@ from countermand.saga.model.reports import (
     only_watches,
     was_revoked,
 )
+from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, Principal
 from countermand.saga.records.search import declared_summary
@@ -304,20 +305,15 @@ def _describe_steps(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, 
     return described
 
 
-def _plain_values(value: JsonValue, name: str = "") -> Iterator[str]:
-    """Yield the values at any depth of some arguments. A number or a flag means nothing without its ``name``."""
-    if isinstance(value, dict):
-        for field, item in value.items():
-            yield from _plain_values(item, field)
-    elif isinstance(value, list):
-        for item in value:
-            yield from _plain_values(item, name)
-    elif value is True:
-        yield _as_words(name)
-    elif type(value) in {int, float}:
-        yield f"{_as_words(name)} {value}"
-    elif value and not _CODE.search(str(value)):
-        yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
+def _plain_values(args: JsonValue) -> Iterator[str]:
+    """Yield the values at any depth of some arguments. A number or a flag means nothing without its field's name."""
+    for name, value in leaves_in(args):
+        if value is True:
+            yield _as_words(name)
+        elif type(value) in {int, float}:
+            yield f"{_as_words(name)} {value}"
+        elif value and not _CODE.search(str(value)):
+            yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
 
 
 def _as_words(name: str) -> str:

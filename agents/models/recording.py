@@ -24,7 +24,7 @@ from langchain_core.messages import (
 )
 from pydantic import JsonValue
 
-from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.serialization import kind_of, map_leaves
 from countermand.saga.model.types import JsonObject
 
 
@@ -114,20 +114,14 @@ class _ResultIdReferences:
                 self._by_value.setdefault(_key(found.field, found.value), reference)
         self._results[tool] += 1
 
-    def in_arguments(self, args: JsonObject) -> JsonObject:
+    def in_arguments(self, args: JsonObject) -> JsonValue:
         """Return a call's arguments with each id from an earlier result replaced by its reference."""
-        return {field: self._in_value(field, value) for field, value in args.items()}
+        return map_leaves(args, self._reference_to)
 
-    def _in_value(self, field: str, value: JsonValue) -> JsonValue:
-        match value:
-            case dict():
-                return self.in_arguments(value)
-            case list():
-                return [self._in_value(field, item) for item in value]
-            case str() | int():
-                return self._by_value.get(_key(field, value), value)
-            case _:
-                return value
+    def _reference_to(self, field: str, leaf: JsonValue) -> JsonValue:
+        if isinstance(leaf, str | int):
+            return self._by_value.get(_key(field, leaf), leaf)
+        return leaf
 
 
 def _key(field: str, value: str | int) -> tuple[str, str | int]:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from langchain_core.messages import AIMessage
 from pydantic import JsonValue
 
+from countermand.saga.model.serialization import map_leaves
 from countermand.saga.model.types import JsonObject
 
 _TOKEN = re.compile(
@@ -204,21 +205,18 @@ class GeneratedValueMap:
         fields["tool_calls"] = [call | {"args": self.apply(call["args"])} for call in fields.get("tool_calls", ())]
         return AIMessage.model_validate(fields)
 
-    def apply(self, value: JsonValue, key: str = "") -> JsonValue:
-        """Return a recorded value with its ids and times replaced by the current ones. ``key`` names its field."""
-        match value:
-            case dict():
-                return {name: self.apply(inner, name) for name, inner in value.items()}
-            case list():
-                return [self.apply(item, key) for item in value]
-            case str():
-                return self._apply_to_text(value, key)
-            case int() | float() if not isinstance(value, bool):
-                replaced = self._apply_to_text(str(value), key)
-                # A number must remain a number, so it is kept if its replacement is a text such as "A41".
-                return json.loads(replaced) if _JSON_NUMBER.fullmatch(replaced) else value
-            case _:
-                return value
+    def apply(self, value: JsonValue) -> JsonValue:
+        """Return a recorded value with its ids and times replaced by the current ones."""
+        return map_leaves(value, self._apply_to_leaf)
+
+    def _apply_to_leaf(self, key: str, leaf: JsonValue) -> JsonValue:
+        if isinstance(leaf, str):
+            return self._apply_to_text(leaf, key)
+        if isinstance(leaf, bool | None):
+            return leaf
+        replaced = self._apply_to_text(str(leaf), key)
+        # A number must remain a number, so it is kept if its replacement is a text such as "A41".
+        return json.loads(replaced) if _JSON_NUMBER.fullmatch(replaced) else leaf
 
     def _apply_to_text(self, text: str, key: str) -> str:
         text = self._volatile.sub(lambda found: self._volatile_pairs.get(found[0], found[0]), text)

@@ -30,6 +30,8 @@ from countermand.agents.langgraph.transaction.run_recorder import (
 )
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.masking import SECRET, masked_for_file
+from countermand.saga.model.serialization import map_leaves
+from countermand.saga.model.types import JsonObject
 from countermand.testing.generated_values import GeneratedValueMap
 
 _PLACEHOLDER = "secret_left_out"
@@ -126,7 +128,7 @@ class RecordedResponseCache(BaseCache):
             response = self._replacements.apply_to_response(recorded.answer or {})
 
         for call in response.tool_calls:
-            call["args"] = {name: _with_secret_placeholders(value, name) for name, value in call["args"].items()}
+            call["args"] = cast("JsonObject", map_leaves(call["args"], _placeholder_if_secret))
             if self._override is not None and call["name"] == self._override.tool:
                 call["args"][self._override.argument] = self._override.value
                 self._override = None
@@ -171,16 +173,12 @@ class RecordedResponseCache(BaseCache):
         )
 
 
-def _with_secret_placeholders(argument: JsonValue, name: str) -> JsonValue:
-    """Replace each masked secret in a tool call's argument by ``_PLACEHOLDER``, so that it passes validation.
+def _placeholder_if_secret(name: str, argument: JsonValue) -> JsonValue:
+    """Replace a masked secret in a tool call's arguments by ``_PLACEHOLDER``, so that it passes validation.
 
     Only a field whose name marks it as a secret gets the placeholder. Such a field is masked again when the new call is
     recorded, so the new call still matches the bundle.
     """
-    if isinstance(argument, dict):
-        return {field: _with_secret_placeholders(inner, field) for field, inner in argument.items()}
-    if isinstance(argument, list):
-        return [_with_secret_placeholders(item, name) for item in argument]
     if argument == SECRET and masked_for_file(_PLACEHOLDER, name) == SECRET:
         return _PLACEHOLDER
     return argument

@@ -10,7 +10,7 @@ The module also has the canonical JSON from which digests and signatures are mad
 import json
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from json.encoder import encode_basestring
 from operator import methodcaller
@@ -245,17 +245,33 @@ def well_formed_texts(value: JsonValue, levels: int = MAX_DEPTH) -> JsonValue:
             return value
 
 
+def leaves_in(value: JsonValue, field: str = "") -> Iterator[tuple[str, JsonValue]]:
+    """Yield each string, number, boolean and null at any depth of a JSON value, after the name of its field.
+
+    The items of a list have the name of that list. ``field`` is the name of ``value`` itself.
+    """
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from leaves_in(item, name)
+    elif isinstance(value, list):
+        for item in value:
+            yield from leaves_in(item, field)
+    else:
+        yield field, value
+
+
+def map_leaves(value: JsonValue, change: Callable[[str, JsonValue], JsonValue], field: str = "") -> JsonValue:
+    """The JSON value with each of its leaves changed. ``change`` gets a name and a leaf, as from ``leaves_in``."""
+    if isinstance(value, dict):
+        return {name: map_leaves(item, change, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [map_leaves(item, change, field) for item in value]
+    return change(field, value)
+
+
 def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue:
     """The JSON value with each of its strings changed; names stay as they are."""
-    match value:
-        case str():
-            return change(value)
-        case list():
-            return [map_texts(item, change) for item in value]
-        case dict():
-            return {name: map_texts(item, change) for name, item in value.items()}
-        case _:
-            return value
+    return map_leaves(value, lambda _field, leaf: change(leaf) if isinstance(leaf, str) else leaf)
 
 
 def _violation(value: JsonValue, path: Sequence[str | int], max_integer: float) -> str | None:

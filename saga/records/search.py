@@ -21,7 +21,7 @@ from countermand.saga.model.ids import BATCH_QUEUE
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.serialization import kind_of, leaves_in
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, StepContext
 
@@ -265,16 +265,8 @@ def _is_named_like_id(field: str) -> bool:
     return field == "id" or field.endswith("_arn") or kind_of(field) is not None
 
 
-def ids_in(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
-    """Yield the ids at any depth of a JSON value: the fields that are ``declared`` to be ids, or are named like ids.
-
-    ``field`` is the name under which ``value`` itself is stored.
-    """
-    if isinstance(value, dict):
-        for name, item in value.items():
-            yield from ids_in(item, declared, name)
-    elif isinstance(value, list):
-        for item in value:
-            yield from ids_in(item, declared, field)
-    elif value is not None and (field in declared or _is_named_like_id(field)):
-        yield str(value)
+def ids_in(value: JsonValue, declared: set[str]) -> Iterator[str]:
+    """Yield the ids at any depth of a JSON value: the fields that are ``declared`` to be ids, or are named like ids."""
+    for field, leaf in leaves_in(value):
+        if leaf is not None and (field in declared or _is_named_like_id(field)):
+            yield str(leaf)
