@@ -29,6 +29,7 @@ from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import (
     SagaView,
     StepView,
+    empty_report,
     is_final,
     referenced_objects,
     step_views,
@@ -91,7 +92,7 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
     detail = await read_saga(client, saga_id)
     # ``detail`` includes what other workflows have undone since. Take only the undos from it, because the steps in
     # ``own`` also have what the saga's report adds, such as the outcome of a call that the policy has refused.
-    undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
+    undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, empty_report(saga_id), {})}
     steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
     # A terminated saga has no running workflow for some seconds, until the janitor starts to undo it.
     awaits_recovery = own.running and not is_final(detail.state)
@@ -121,7 +122,7 @@ async def _recorded_view(client: Client, saga_id: str) -> SagaView:
         running=False,
         cause=closed.cause,
         cancelled=False,
-        steps=step_views(tools, ended, None, {}),
+        steps=step_views(tools, ended, empty_report(saga_id), {}),
         residuals=closed.residuals,
         started=closed.started,
         ended=None,
@@ -140,31 +141,31 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
     is_turn = started.workflow_type.name == GraphTurn.__name__
 
+    steps = await recorded_steps(events, converter)
     result = None
+    report = empty_report(saga_id)
     if is_turn and not running:
         result = await decode(converter, last.workflow_execution_completed_event_attributes.result, TurnResult)
-    steps = await recorded_steps(events, converter)
-    report = result.saga if result else None
-    if report is None and await _needs_query(client, events, steps, running=running):
-        report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
+        report = result.saga
+    elif await _needs_query(client, events, steps, running=running):
+        report = await read_report(client, saga_id, within=_QUERY_TIMEOUT) or report
     turn_start = await decode(converter, started.input, _TurnStartFields) if is_turn else _TurnStartFields()
 
     views = step_views(tools, steps, report, _attempts(events))
-    state = report.state if report else SagaState.OPEN
     reads = {view.no for view in views if view.effect is EffectKind.READ}
     writes = [step for step in steps if step.no not in reads]
     principal = steps[0].call.principal if steps else turn_start.principal
     view = SagaView(
         id=saga_id,
-        state=state,
+        state=report.state,
         running=running,
-        cause=report.cause if report else None,
-        cancelled=report.cancelled if report else False,
+        cause=report.cause,
+        cancelled=report.cancelled,
         steps=tuple([await _with_referenced_objects(client, saga_id, step) for step in views]),
-        residuals=report.residuals if report else (),
+        residuals=report.residuals,
         started=events[0].event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),
-        summary=contents_of(saga_id, state, writes, tools).summary,
+        summary=contents_of(saga_id, report.state, writes, tools).summary,
         said=turn_start.text,
         by=principal.user,
     )

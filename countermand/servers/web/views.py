@@ -50,13 +50,13 @@ _MAX_DEPTH = 20
 class UndoView(FrozenModel):
     """The undo of a step. ``no`` is its position in the rollback, from 1."""
 
-    state: CompensationStatus
-    no: int | None
+    state: CompensationStatus = CompensationStatus.NONE
+    no: int | None = None
     how: str
-    started: datetime | None
-    ended: datetime | None
-    verified: bool
-    vouched_by: str
+    started: datetime | None = None
+    ended: datetime | None = None
+    verified: bool = False
+    vouched_by: str = ""
 
 
 class ReferencedObjectView(FrozenModel):
@@ -148,22 +148,34 @@ def _for_customer(step: StepView) -> StepView:
     return step.model_copy(update={"message": message, "approval": approval, "result": None, "subjects": ()})
 
 
+def empty_report(saga_id: str) -> SagaReport:
+    """Stands for the report of a saga that was not asked for one, or has not answered."""
+    return SagaReport(id=saga_id, state=SagaState.OPEN)
+
+
 def step_views(
-    tools: Toolset, recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
+    tools: Toolset, recorded: Iterable[RecordedStep], report: SagaReport, attempts: Mapping[int, int]
 ) -> tuple[StepView, ...]:
     """Build the step views from a saga's histories and its report, which adds waiting approvals and lock waits."""
     in_history = {step.no: step for step in recorded}
-    in_report = {step.no: step for step in report.steps} if report else {}
-    lock_waits = {wait.step_no: wait.redacted() for wait in report.lock_waits} if report else {}
+    in_report = {step.no: step for step in report.steps}
+    lock_waits = {wait.step_no: wait.redacted() for wait in report.lock_waits}
     # No history shows that a call is being recovered.
-    pending = {call.step_no: call for call in report.pending if call.is_recovery} if report else {}
+    pending = {call.step_no: call for call in report.pending if call.is_recovery}
     last_no = max([*in_history, *in_report], default=0)
-    approvals = _approvals_by_step(report, last_no) if report else {}
+    approvals = _approvals_by_step(report, last_no)
+    calls = approvals | in_report | in_history
 
     views: list[StepView] = []
-    for no in sorted({*in_history, *in_report, *approvals}):
+    for no in sorted(calls):
         view = _step_view(
-            tools, no, in_history.get(no), in_report.get(no), approvals.get(no), attempts=attempts.get(no, 1)
+            tools,
+            no,
+            calls[no].tool,
+            recorded=in_history.get(no),
+            report=in_report.get(no),
+            approval=approvals.get(no),
+            attempts=attempts.get(no, 1),
         )
         views.append(
             view.model_copy(update={"lock_wait": lock_waits.get(no), "pending": pending.get(no, view.pending)})
@@ -186,15 +198,14 @@ def _approvals_by_step(report: SagaReport, last_no: int) -> dict[int, ApprovalRe
 def _step_view(
     tools: Toolset,
     no: int,
+    name: str,
+    *,
     recorded: RecordedStep | None,
     report: StepReport | None,
     approval: ApprovalRequest | None,
-    *,
     attempts: int,
 ) -> StepView:
     """Merge what is known of one step. The history has a step only once its call was scheduled."""
-    source = recorded or report or approval
-    name = source.tool if source else ""
     tool = tools.find(name)
     # First, what is known without the history.
     view = StepView(
@@ -251,16 +262,20 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
 
 
 def _undo_view(tool: ToolSpec | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
+    how = describe_undo(tool) if tool else ""
     # The report is the saga's current state, which the history may lag behind. Only the history has the times.
     newest = report or recorded
+    if newest is None:
+        # The call waits for its approval, and is not a step yet.
+        return UndoView(how=how)
     return UndoView(
-        state=newest.compensation if newest else CompensationStatus.NONE,
-        no=newest.undo_no if newest else None,
-        how=describe_undo(tool) if tool else "",
+        state=newest.compensation,
+        no=newest.undo_no,
+        how=how,
         started=recorded.undo_started if recorded else None,
         ended=recorded.undo_ended if recorded else None,
-        verified=newest is not None and newest.verified,
-        vouched_by=newest.vouched_by if newest else "",
+        verified=newest.verified,
+        vouched_by=newest.vouched_by,
     )
 
 

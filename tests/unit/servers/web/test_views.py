@@ -8,7 +8,7 @@ from countermand import SagaReport, SagaState, Toolset
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
-from countermand.servers.web.views import ReferencedObjectView, SagaView, step_views
+from countermand.servers.web.views import ReferencedObjectView, SagaView, empty_report, step_views
 
 
 @pytest.mark.parametrize("is_staff", [False, True])
@@ -38,7 +38,7 @@ def test_only_staff_see_results(*, is_staff: bool) -> None:
     recorded = RecordedStep(
         tool="take_room", call=call, args={"room": 7}, result=result, outcome=CallOutcome.DONE, stray_attempt=False
     )
-    (step,) = step_views(Toolset(), [recorded], None, {})
+    (step,) = step_views(Toolset(), [recorded], empty_report("chat/t1"), {})
     step = step.model_copy(update={"subjects": (ReferencedObjectView(tool="take_room", result=result),)})
     view = SagaView(id=call.saga_id, state=SagaState.OPEN, running=True, steps=(step,))
 
