@@ -133,26 +133,14 @@ class ContextCache:
                 self._counts["hits_near"] += 1
                 return context
 
-        stored = await self._contexts.read(ref.session)
-        if stored is None:
-            return None
-        if stored.version != ref.version:
-            self._counts["misses_version"] += 1
-            return None
-        if stored.digest != ref.digest:
-            self._counts["misses_digest"] += 1
-            return None
-        self._keep_near(stored.digest, stored.canonical)
-        self._counts["hits_redis"] += 1
+        stored = await self._contexts.read(ref.session, version=ref.version, digest=ref.digest)
+        if stored is not None:
+            self._keep_near(stored.digest, stored.canonical)
         return stored
 
     async def latest(self, session: str) -> SessionContext | None:
         """The session's context in Redis, possibly a turn behind the database. For readers, not for turns."""
-        stored = await self._contexts.read(session)
-        if stored is None:
-            return None
-        self._counts["hits_redis"] += 1
-        return stored
+        return await self._contexts.read(session)
 
     async def put(self, ref: ContextRef, context: SessionContext) -> bool:
         """Store a context unless Redis has a newer version. Returns whether it was stored.
@@ -163,36 +151,21 @@ class ContextCache:
         self._require_tenant(context.tenant, "context")
         if context.ref != ref:
             raise ValueError(f"ref: {ref} does not match the context, which is {context.ref}")
-        if not self._contexts.fits(context):
-            return False
         self._keep_near(ref.digest, context.canonical)
         return await self._contexts.write(context)
 
     async def checkpoint(self, session: str, digest: str) -> CachedCheckpoint | None:
         """Exactly the checkpoint that a session names by its digest, or None: then read it from the database."""
-        stored = await self._checkpoints.read(session)
-        if stored is None:
-            return None
-        if stored.digest != digest:
-            self._counts["misses_digest"] += 1
-            return None
-        self._counts["hits_redis"] += 1
-        return stored
+        return await self._checkpoints.read(session, digest=digest)
 
     async def put_checkpoint(self, checkpoint: CachedCheckpoint) -> bool:
         """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
         self._require_tenant(checkpoint.tenant, "checkpoint")
-        if not self._checkpoints.fits(checkpoint):
-            return False
         return await self._checkpoints.write(checkpoint)
 
     async def facts(self, session: str) -> SessionFacts | None:
         """A session's facts in Redis, possibly a minute behind the workflow. If None, read them from the workflow."""
-        stored = await self._facts.read(session)
-        if stored is None:
-            return None
-        self._counts["hits_redis"] += 1
-        return stored
+        return await self._facts.read(session)
 
     async def put_facts(self, facts: SessionFacts) -> bool:
         """Store facts unless Redis has newer ones. Returns whether they were stored.
@@ -201,13 +174,11 @@ class ContextCache:
             ValueError: The facts belong to another tenant.
         """
         self._require_tenant(facts.tenant, "facts")
-        if not self._facts.fits(facts):
-            return False
         return await self._facts.write(facts)
 
     def _keep_near(self, digest: str, canonical: bytes) -> None:
-        # LRUCache raises an error for a value that is larger than the whole cache.
-        if len(canonical) <= self._near.maxsize:
+        # LRUCache raises an error for a value that is larger than the whole cache. The limit for Redis applies too.
+        if len(canonical) <= min(self._near.maxsize, self._contexts.envelope.max_bytes):
             self._near[digest] = canonical
 
     def _require_tenant(self, tenant: str, what: str) -> None:
@@ -242,15 +213,12 @@ class VersionedStore(Generic[ValueT]):
     envelope: EnvelopeCodec
     counts: Counter[CounterName]
 
-    def fits(self, value: ValueT) -> bool:
-        """Return True if a value is within the size limit; otherwise increment the ``too_large`` counter."""
+    async def write(self, value: ValueT) -> bool:
+        """Store a value unless it is too large, or Redis has a newer version. Returns whether it was stored."""
         if len(value.canonical) > self.envelope.max_bytes:
             self.counts["too_large"] += 1
             return False
-        return True
 
-    async def write(self, value: ValueT) -> bool:
-        """Store a value unless Redis has a newer version. Returns whether it was stored."""
         sealed = self.envelope.seal(value.canonical, self._location(value.session, value.version))
         arguments = [value.version, sealed, int(self.ttl * 1000)]
         try:
@@ -261,8 +229,22 @@ class VersionedStore(Generic[ValueT]):
         self.counts["puts" if stored else "conflicts"] += 1
         return bool(stored)
 
-    async def read(self, session: str) -> ValueT | None:
-        """The value in Redis, or None, which counts as a miss. The caller counts the hit."""
+    async def read(self, session: str, *, version: int | None = None, digest: str | None = None) -> ValueT | None:
+        """The value in Redis, unless it differs from a given ``version`` or ``digest``. Counts the hit or the miss."""
+        stored = await self._fetch(session)
+        if stored is None:
+            return None
+        if version not in {None, stored.version}:
+            self.counts["misses_version"] += 1
+            return None
+        if digest not in {None, stored.digest}:
+            self.counts["misses_digest"] += 1
+            return None
+        self.counts["hits_redis"] += 1
+        return stored
+
+    async def _fetch(self, session: str) -> ValueT | None:
+        """The value in Redis, or None, which counts as a miss."""
         new_ttl_ms = int(self.ttl * 1000) if self.refresh_ttl else 0
         arguments = [self.envelope.max_stored_bytes, new_ttl_ms]
         try:
