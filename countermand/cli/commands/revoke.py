@@ -26,7 +26,6 @@ from temporalio.client import Client
 
 from countermand.cli.options.graphs import GraphChoice, graph_option, serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, check_output_folder, checked_id, temporal_client
-from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
     NEEDS_ATTENTION,
@@ -34,6 +33,7 @@ from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
     Json,
+    confirm,
     exit_code_of,
     one_line,
     print_json,
@@ -219,7 +219,7 @@ def _is_confirmed(found: RevocationJobStatus, *, yes: bool) -> bool:
         return False
     if yes:
         return True
-    return sys.stdin.isatty() and _ask_to_undo(found)
+    return sys.stdin.isatty() and confirm(stderr(), f"Undo {counted(found.to_undo, 'saga')}?")
 
 
 def _awaits_confirmation(job: RevocationJobStatus) -> bool:
@@ -252,15 +252,6 @@ def _show_revoked(saga_id: str, report: SagaReport, *, as_json: bool) -> None:
         stdout().print(f"{saga_id}: {report.state}")
         for residual in report.residuals:
             stdout().print(f"  not undone: step {residual.step_no}, {one_line(residual.message)}")
-
-
-def _ask_to_undo(preview: RevocationJobStatus) -> bool:
-    """Ask on standard input whether to confirm a preview."""
-    stderr().print(f"Undo {counted(preview.to_undo, 'saga')}? [y/N] ", end="")
-    try:
-        return interruption.read_input("").strip().casefold() in {"y", "yes"}
-    except (EOFError, KeyboardInterrupt):
-        return False
 
 
 async def run_job(

@@ -19,6 +19,7 @@ from rich.console import Console
 from rich.segment import Segment
 from typing_extensions import override
 
+from countermand.cli.terminal.interruption import read_answer
 from countermand.saga.model.csv_escaping import without_formulas
 
 if TYPE_CHECKING:  # keeps --help fast
@@ -281,3 +282,12 @@ async def with_hint(console: Console, hint: str, work: Coroutine[Any, Any, Resul
     if not working.done():
         console.print(hint, style="yellow", soft_wrap=True)
     return await working
+
+
+# Questions to the user.
+
+
+def confirm(console: Console, question: str) -> bool:
+    """Ask a question, and read the answer from standard input. Anything but yes means no."""
+    console.print(f"{question} [y/N] ", end="", soft_wrap=True)
+    return read_answer().lower() in {"y", "yes"}

@@ -87,6 +87,18 @@ def read_input(prompt: str = "") -> str:
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
+def read_answer(prompt: str = "") -> str:
+    """Read an answer. Ctrl-D and Ctrl-C count as an empty answer; other signals end the command."""
+    try:
+        return read_input(prompt).strip()
+    except EOFError:
+        return ""
+    except KeyboardInterrupt:
+        if exit_requested():
+            raise
+        return ""
+
+
 def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a command's coroutine; see ``run_in``."""
     with asyncio.Runner() as runner:

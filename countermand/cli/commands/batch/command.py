@@ -69,6 +69,7 @@ from countermand.cli.terminal.console import (
     OPEN,
     USAGE,
     CommandError,
+    confirm,
     exit_code_of,
     in_json,
     one_line,
@@ -77,7 +78,7 @@ from countermand.cli.terminal.console import (
     stdout,
     worst,
 )
-from countermand.cli.terminal.interruption import exit_requested, read_input
+from countermand.cli.terminal.interruption import exit_requested
 from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.errors import AuditError, CountermandError
@@ -515,7 +516,7 @@ def _confirm_duplicates(file: str, duplicates: DuplicateLines, *, as_json: bool)
         CommandError: The answer is no, or there is no terminal.
     """
     can_ask = sys.stdin.isatty() and not as_json
-    if can_ask and _yes(f"{file}: {duplicates}. Place them again?"):
+    if can_ask and confirm(stderr(), f"{file}: {duplicates}. Place them again?"):
         return
     advice = f"remove them, use --again to run all, or use --batch {duplicates.batch} to replace that batch's file"
     raise CommandError(f"{file}: {duplicates}: {advice}; nothing was done", USAGE)
@@ -534,14 +535,6 @@ def _showing_progress(activity: str) -> Generator[None]:
             yield
     finally:
         announcement.cancel()
-
-
-def _yes(question: str) -> bool:
-    stderr().print(f"{question} [y/N] ", end="", soft_wrap=True)
-    try:
-        return read_input().strip().lower() in {"y", "yes"}
-    except EOFError:
-        return False
 
 
 def _nothing_done(file: str, bad: Sequence[InvalidBatchLine]) -> CommandError:

@@ -12,8 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
-from countermand.cli.terminal.console import one_line, visible
-from countermand.cli.terminal.interruption import exit_requested, read_input
+from countermand.cli.terminal.console import confirm, one_line, visible
+from countermand.cli.terminal.interruption import read_answer
 from countermand.saga.model.exception_formatting import as_time, as_title
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, ResidualStatus, SagaReport, SagaState
@@ -144,27 +144,14 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     describe(console, request)
     if _is_interrupt(request):
         # The answer is sent as the decision's reason, which may be no longer than this.
-        answer = _read("Your answer (leave it empty to stop): ")[:1000]
+        answer = read_answer("Your answer (leave it empty to stop): ")[:1000]
         return bool(answer), answer
-    is_granted = _read("Approve? [y/N] ").lower() in {"y", "yes"}
-    return is_granted, ""
+    return confirm(console, "Approve?"), ""
 
 
 def _is_interrupt(request: ApprovalRequest) -> bool:
     """Whether a request stands for a graph's ``interrupt()``, and not for a tool call."""
     return request.tool == INTERRUPT and request.rule == INTERRUPT
-
-
-def _read(prompt: str) -> str:
-    """Read an answer. Ctrl-D and Ctrl-C count as an empty answer; other signals end the command."""
-    try:
-        return read_input(prompt).strip()
-    except EOFError:
-        return ""
-    except KeyboardInterrupt:
-        if exit_requested():
-            raise
-        return ""
 
 
 def describe(console: Console, request: ApprovalRequest) -> None:
@@ -262,12 +249,6 @@ def show_undo_result(console: Console, order: SagaPreview) -> None:
         outcome = "Your last request is partly undone."
     money = _money_of(order)
     console.print(one_line(f"{outcome} You get {money} back." if money else outcome), soft_wrap=True)
-
-
-def ask_to_undo_order(console: Console) -> bool:
-    """Ask whether to revoke the order. Anything but yes means no."""
-    console.print("Undo this order? [y/N] ", end="")
-    return _read("").lower() in {"y", "yes"}
 
 
 def _money_of(order: SagaPreview) -> str:

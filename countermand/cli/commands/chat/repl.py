@@ -38,7 +38,6 @@ from countermand.agents.notices import NoticeRequest, build_notice, plain_reason
 from countermand.cli.commands.chat.display import (
     LiveStepDisplay,
     ask,
-    ask_to_undo_order,
     describe,
     how_to_grant,
     show_answer,
@@ -56,6 +55,7 @@ from countermand.cli.terminal.console import (
     NO_EFFECT,
     OPEN,
     CommandError,
+    confirm,
     exit_code_of,
     one_line,
     print_json,
@@ -281,7 +281,7 @@ class ChatTerminal:
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
 
     def _confirms_undo(self) -> bool:
-        return self._yes or ask_to_undo_order(self._console)
+        return self._yes or confirm(self._console, "Undo this order?")
 
     async def _read_open_order(self) -> WithdrawnSaga | None:
         """The saga that this user's last message has left open, if it can still be rolled back."""
