@@ -1,6 +1,5 @@
 """``countermand approvals``: list tool calls that wait for approval, and decide about them."""
 
-import getpass
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -10,7 +9,7 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.agents.batch.state import MAX_CONCURRENCY, MAX_WAITING
-from countermand.cli.options.sagas import By, checked_id, temporal_client
+from countermand.cli.options.sagas import By, checked_id, temporal_client, who_decides
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.runtime.client import load_approver
 from countermand.saga.history.temporal_queries import bounded_gather
@@ -131,7 +130,7 @@ async def _decide(approval: str | None, wanted: ApprovalStatus, options: Decisio
     """Send decisions, and show those that hold. Fails if an earlier, different decision has come first."""
     if bool(approval) == bool(options.batch) or (options.batch and not options.digest):
         raise CommandError("name an approval, or pass --batch with the --digest of 'approvals list --batch'", USAGE)
-    who = checked_id("--by", options.by or getpass.getuser())
+    who = who_decides(options.by)
     signer = load_approver(Settings())
 
     async def decide(approval_id: str, digest: str | None) -> bool:

@@ -1,7 +1,6 @@
 """The commands in the life of a cluster: ``admin``, ``doctor`` and ``upgrade``."""
 
 import asyncio
-import getpass
 import os
 import secrets
 from contextlib import closing
@@ -17,7 +16,7 @@ from countermand.agents.batch.maintenance import stop_restored_batches
 from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cli.options.graphs import configured_application
-from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
+from countermand.cli.options.sagas import By, configured_tools, own_queues, temporal_client, who_decides
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
@@ -195,7 +194,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     Example: countermand admin restore --by grace
     """
     settings = Settings()
-    operator = checked_id("--by", by or getpass.getuser())
+    operator = who_decides(by)
     tools = configured_tools(settings)
 
     # No worker may run yet: it would continue the restored sagas, and repeat what they have done since the backup.

@@ -9,7 +9,6 @@ The command has three forms:
 """
 
 import asyncio
-import getpass
 import json
 import re
 import sys
@@ -25,7 +24,13 @@ from rich.console import Console
 from temporalio.client import Client
 
 from countermand.cli.options.graphs import GraphChoice, graph_option, serve_local_undos
-from countermand.cli.options.sagas import NEEDS_WORKER, By, check_output_folder, checked_id, temporal_client
+from countermand.cli.options.sagas import (
+    NEEDS_WORKER,
+    By,
+    check_output_folder,
+    temporal_client,
+    who_decides,
+)
 from countermand.cli.terminal.console import (
     COMMITTED,
     NEEDS_ATTENTION,
@@ -133,7 +138,7 @@ async def revoke(
 
     Example: countermand saga revoke --batch relabel-7 --graph app:agent --dry-run
     """
-    who = checked_id("--by", by or getpass.getuser())
+    who = who_decides(by)
     actor = f"operator:{who}"
     chosen = _chosen_by(filters, last=last, after=after)
     _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)

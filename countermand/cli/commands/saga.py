@@ -1,7 +1,6 @@
 """``countermand saga``: list and show sagas, and make an operator's decisions about them."""
 
 import asyncio
-import getpass
 from datetime import datetime
 from typing import Annotated, Literal
 
@@ -20,6 +19,7 @@ from countermand.cli.options.sagas import (
     reading_client,
     resolve_options,
     temporal_client,
+    who_decides,
 )
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -468,7 +468,7 @@ async def resolve(
             "choose exactly one of --retry, --keep, --overwrite, --done-by-hand, --give-up and --accept", USAGE
         )
     decision = ResidualDecision(
-        step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason, despite_probe=despite_probe
+        step_no=step, choice=chosen[0], by=who_decides(by), reason=reason, despite_probe=despite_probe
     )
 
     settings = serve_local_undos(graph)
@@ -505,7 +505,7 @@ async def complete(
     except ValidationError as error:
         raise CommandError(f"--result {result!r:.80} is not a JSON object", USAGE) from error
     try:
-        completion = StepCompletion(key=key, status=status, result=given, reason=reason, by=by or getpass.getuser())
+        completion = StepCompletion(key=key, status=status, result=given, reason=reason, by=who_decides(by))
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error
     async with temporal_client() as client:

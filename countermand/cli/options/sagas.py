@@ -122,6 +122,11 @@ def checked_id(option: str, value: str) -> str:
     return value
 
 
+def who_decides(by: str | None) -> str:
+    """The account in ``--by``, or else that of the user who runs the command."""
+    return checked_id("--by", by or getpass.getuser())
+
+
 def check_output_folder(path: Path, option: str = "--output") -> None:
     """Raise ``CommandError`` unless the folder of the file that an option names exists."""
     if not path.parent.is_dir():
