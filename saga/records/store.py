@@ -258,8 +258,6 @@ class SagaRecordStore(ClosedSagaStore):
         owned = [
             record for record, tenant, user in rows if Ownership.of(Principal(user=user, tenant=tenant)).may_read(scope)
         ]
-        if not owned:
-            return []
         return await self._list_items(client, owned)
 
     async def ids_in_batch(self, batch_id: str) -> set[str]:

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack, closing
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from countermand.cli.terminal.signals import on_signals
 
@@ -123,13 +123,18 @@ def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> Result
             raise KeyboardInterrupt from None
 
 
+def running_task() -> asyncio.Task[object]:
+    """The task of the calling coroutine. Only a plain callback would have none."""
+    return cast("asyncio.Task[object]", asyncio.current_task())
+
+
 async def serve_until_stopped(serving: Awaitable[object]) -> None:
     """Await a server until it ends or a signal stops it. For a server, a signal is a normal end."""
-    task = asyncio.current_task()
+    task = running_task()
     try:
         await serving
     except asyncio.CancelledError:
-        if task is None or not _received_signals.count:
+        if not _received_signals.count:
             raise
         task.uncancel()
 
@@ -141,10 +146,9 @@ async def wait_for_signal() -> None:
 
 async def _cancellable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Await ``work``, and meanwhile let the signal handler cancel this task."""
-    task = asyncio.current_task()
+    task = running_task()
     loop = asyncio.get_running_loop()
-    if task is not None:
-        _received_signals.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
+    _received_signals.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
     try:
         return await work
     finally:

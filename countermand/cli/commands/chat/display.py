@@ -70,22 +70,23 @@ class LiveStepDisplay:
     """
 
     def __init__(self, console: Console, *, quiet: bool) -> None:
-        self._live = Live(console=console, refresh_per_second=8) if console.is_terminal and not quiet else None
+        self._is_shown = console.is_terminal and not quiet
+        self._live = Live(console=console, refresh_per_second=8)
         self._busy = Spinner("dots", style="yellow")
         self._table = Table.grid()
         self._text = Text()
 
     def __enter__(self) -> Self:
-        if self._live:
+        # Rich prints nothing for a live display that was not started.
+        if self._is_shown:
             self._live.start()
             self._refresh()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._live:
-            # Remove the streamed text: the complete answer is printed afterwards.
-            self._live.update(self._table)
-            self._live.stop()
+        # Remove the streamed text: the complete answer is printed afterwards.
+        self._live.update(self._table)
+        self._live.stop()
 
     def show(self, report: SagaReport) -> None:
         """Update the steps."""
@@ -98,8 +99,7 @@ class LiveStepDisplay:
         self._refresh()
 
     def _refresh(self) -> None:
-        if self._live:
-            self._live.update(Group(self._table, self._text or self._busy))
+        self._live.update(Group(self._table, self._text or self._busy))
 
 
 def _table(report: SagaReport) -> Table:

@@ -411,8 +411,7 @@ class ChatTerminal:
 
     async def _handle_interruption(self, sending: asyncio.Task[AcceptedTurn]) -> AcceptedTurn | None:
         """After a signal has cancelled this task, let the task continue, and stop the turn. See ``_stop``."""
-        if (task := asyncio.current_task()) is not None:
-            task.uncancel()
+        interruption.running_task().uncancel()
         self._was_interrupted = True
         # Stop the turn even if the signal came because the terminal was closed.
         with suppress(OutputBroken):
