@@ -9,7 +9,9 @@ from typing import Any
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.client import Client
+from temporalio.client import Interceptor as ClientInterceptor
 from temporalio.plugin import SimplePlugin
+from temporalio.worker import Interceptor as WorkerInterceptor
 from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
@@ -135,16 +137,24 @@ class CountermandPlugin(SimplePlugin):
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
         self.graphs = GraphHost(served, self.conversations, feed, prices or {}, self.pipeline)
         self.sessions = SessionActivities(self.conversations, self.graphs, audit)
-        audit_writers = [AuditWriter(audit)] if audit else []
-        self._audit_writers = audit_writers
-        notifiers = [Notifier(notify, site)] if notify else []
         self._watchdog = BlockedLoopWatchdog()
-        records: list[SagaRecordStore | SharedDatabase] = []
+
+        # The services are interceptors so that code which has only a client or a workflow can find them.
+        services: list[ClientInterceptor | WorkerInterceptor] = [self.conversations]
+        optional_activities: list[Callable[..., object]] = []
+        self._audit_writer: AuditWriter | None = None
         if audit:
-            records.append(
-                SagaRecordStore(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks)
-            )
-            records.append(SharedDatabase(lambda: audit.engine, audit.watermarks))
+            self._audit_writer = AuditWriter(audit)
+            services += [
+                SagaRecordStore(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks),
+                SharedDatabase(lambda: audit.engine, audit.watermarks),
+                self._audit_writer,
+            ]
+            optional_activities.append(self._audit_writer.append)
+        if notify:
+            notifier = Notifier(notify, site)
+            services.append(notifier)
+            optional_activities.append(notifier.send)
 
         super().__init__(
             "countermand.CountermandPlugin",
@@ -186,19 +196,9 @@ class CountermandPlugin(SimplePlugin):
                 release_locks,
                 hold_late_result,
                 deliver_completion,
-                *(writer.append for writer in audit_writers),
-                *(notifier.send for notifier in notifiers),
+                *optional_activities,
             ],
-            interceptors=[
-                ToolsetInterceptor(served),
-                EmptySignalAndUpdateFilter(),
-                self._watchdog,
-                # These are interceptors so that code which has only a client or a workflow can find them.
-                self.conversations,
-                *records,
-                *audit_writers,
-                *notifiers,
-            ],
+            interceptors=[ToolsetInterceptor(served), EmptySignalAndUpdateFilter(), self._watchdog, *services],
             workflow_runner=partial(_pass_through, _PASSED_THROUGH),
         )
 
@@ -223,8 +223,8 @@ class CountermandPlugin(SimplePlugin):
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
             config["unsandboxed_workflow_runner"] = upgrading_runner(config.get("unsandboxed_workflow_runner"))
             # A saga's record names its build, so that an operator can revoke the sagas of a faulty release.
-            for writer in self._audit_writers:
-                writer.build = deployment.version.build_id
+            if self._audit_writer:
+                self._audit_writer.build = deployment.version.build_id
         return config
 
     @override

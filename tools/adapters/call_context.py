@@ -166,19 +166,24 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
         tracking = SnapshotReaders(
             before=_in_call_context(tracking.before),
             after=_in_call_context(tracking.after),
-            write_stale=_in_call_context(tracking.write_stale) if tracking.write_stale else None,
+            write_stale=_optional_in_call_context(tracking.write_stale),
         )
     return replace(
         tool,
         forward=_in_call_context(tool.forward),
         undo=_in_call_context(_as_running_undo(tool.undo)) if tool.undo else None,
-        undoable=_in_call_context(tool.undoable) if tool.undoable else None,
-        probe=_in_call_context(tool.probe) if tool.probe else None,
-        preview=_in_call_context(tool.preview) if tool.preview else None,
-        price=_in_call_context(tool.price) if tool.price else None,
-        owns=_in_call_context(tool.owns) if tool.owns else None,
+        undoable=_optional_in_call_context(tool.undoable),
+        probe=_optional_in_call_context(tool.probe),
+        preview=_optional_in_call_context(tool.preview),
+        price=_optional_in_call_context(tool.price),
+        owns=_optional_in_call_context(tool.owns),
         tracking=tracking,
     )
+
+
+def _optional_in_call_context(function: Callable[..., Awaitable[T]] | None) -> Callable[..., Awaitable[T]] | None:
+    """Like ``_in_call_context``, for a function that a tool may lack."""
+    return _in_call_context(function) if function else None
 
 
 def _as_running_undo(undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:

@@ -13,6 +13,7 @@ from enum import StrEnum
 from countermand.agents.batch.client import queue_of_batches
 from countermand.runtime.doctor.facts import VARIABLES, InstallationFacts, TemporalFacts
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
+from countermand.runtime.worker_versioning import TaskQueueBuilds
 from countermand.saga.model.errors import DECLARE_RESTORE
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import FrozenModel
@@ -104,6 +105,9 @@ def _temporal(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     # This is None if a problem that another check reports has kept the steps from being read.
     if temporal.stranded is not None:
         yield _stranded(temporal.stranded)
+    # This is None without worker versioning.
+    if temporal.builds is not None:
+        yield from _builds(temporal.builds)
 
 
 def _tls(temporal: TemporalFacts) -> DoctorFinding:
@@ -193,11 +197,8 @@ def _rollbacks(temporal: TemporalFacts) -> DoctorFinding:
     return _ok("rollbacks", "all have finished")
 
 
-def _builds(facts: InstallationFacts) -> Iterator[DoctorFinding]:
-    """Report each build whose sagas wait for a worker. Without worker versioning, there is no finding."""
-    builds = facts.temporal.builds if isinstance(facts.temporal, TemporalFacts) else None
-    if builds is None:
-        return
+def _builds(builds: TaskQueueBuilds) -> Iterator[DoctorFinding]:
+    """Report each build whose sagas wait for a worker."""
     if builds.is_current_served:
         yield _ok("builds", f"new sagas run on build {builds.current}")
     else:
@@ -342,7 +343,6 @@ _CHECKS: tuple[Callable[[InstallationFacts], Iterator[DoctorFinding]], ...] = (
     _settings,
     _programs,
     _temporal,
-    _builds,
     _redis,
     _providers,
     _encryption,

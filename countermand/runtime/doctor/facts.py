@@ -273,8 +273,7 @@ async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: Loc
 
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
     missing_attributes = await missing_search_attributes(client)
-    registered = not missing_attributes
-    return TemporalFacts(
+    facts = TemporalFacts(
         host=endpoints.temporal_host,
         namespace=client.namespace,
         task_queue=endpoints.task_queue,
@@ -288,12 +287,18 @@ async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: Loc
         clock_ahead=await clock_ahead(client),
         unserved_queues=await _unserved_queues(client, endpoints.task_queue, release.graph),
         builds=await read_builds(client, release.application_queue or endpoints.task_queue),
-        # The next four list sagas by their search attributes, which fails unless those are registered.
-        stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
-        backlog=await read_backlog(client) if registered else SagaBacklog(),
-        behind_records=await _behind_records(client) if registered else (),
-        stranded=await _stranded(client, release) if registered else None,
         key_use=await _key_usage(client, settings),
+    )
+    if missing_attributes:
+        # The other facts need lists of sagas by their search attributes.
+        return facts
+    return facts.model_copy(
+        update={
+            "stuck": tuple(workflow.line for workflow in await stuck_workflows(client)),
+            "backlog": await read_backlog(client),
+            "behind_records": await _behind_records(client),
+            "stranded": await _stranded(client, release),
+        }
     )
 
 
