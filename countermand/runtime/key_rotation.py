@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
-from pathlib import Path
 
 from sqlalchemy import Engine, delete, insert, select
 from temporalio.client import Client, WorkflowExecution
@@ -29,7 +28,7 @@ from countermand.saga.history.temporal_queries import bounded_gather, if_found
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records.encryption import envelope_of
-from countermand.saga.storage.database import open_database, reading, writing
+from countermand.saga.storage.database import is_missing_file, open_database, reading, writing
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue, key_id_in
 from countermand.saga.storage.rekeying import EncryptedColumns
 from countermand.settings import Settings
@@ -159,8 +158,7 @@ def _encrypted_columns(settings: Settings) -> Generator[list[EncryptedColumns]]:
         stack.callback(log.dispose)
         databases = [EncryptedColumns(log, SEALED_RECORDS)]
         location = checkpoints_location(settings)
-        is_missing_file = isinstance(location, Path) and not location.exists()
-        if not is_missing_file:
+        if not is_missing_file(location):
             checkpoints = open_database(location, CHECKPOINT_SCHEMA, create=False)
             stack.callback(checkpoints.dispose)
             databases.append(EncryptedColumns(checkpoints, SEALED_CHECKPOINTS))

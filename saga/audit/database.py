@@ -358,6 +358,14 @@ class StoredLeaf(NamedTuple):
     receipt: StoredReceipt | None
     entry_rows: tuple[StoredEntry, ...]
 
+    def require_receipt(self) -> StoredReceipt:
+        """Return the receipt. Raises ``AuditError`` if it was deleted."""
+        if self.receipt is None:
+            raise AuditError(
+                f"the receipt of leaf {self.number} is missing from the log: run `countermand audit verify`"
+            )
+        return self.receipt
+
 
 class LogReader:
     """Reads a log in one transaction, so all results are consistent despite concurrent appends."""

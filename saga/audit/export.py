@@ -24,7 +24,7 @@ def export(reader: LogReader) -> Iterator[str]:
     # Every leaf needs a proof, so build the tree in memory once, and spare a query for each.
     tree = MerkleTree()
     for leaf in reader.leaves():
-        tree.append(leaf_hash(_body(leaf).encode()))
+        tree.append(leaf_hash(leaf.require_receipt().body.encode()))
 
     def proof_of(leaf: int) -> Proof:
         return [range_hash(leaves, tree.node) for leaves in inclusion_ranges(leaf, head.size)]
@@ -51,7 +51,7 @@ def _lines(head: TreeHead, leaves: Iterable[StoredLeaf], proof: Callable[[int], 
         yield json.dumps(
             {
                 "leaf": leaf.number,
-                "receipt": json.loads(_body(leaf)),
+                "receipt": json.loads(leaf.require_receipt().body),
                 "entries": [json.loads(row.body) for row in leaf.entry_rows],
                 "proof": [sibling.hex() for sibling in proof(leaf.number)],
             }
@@ -63,9 +63,3 @@ def _head(reader: LogReader) -> TreeHead:
     if head is None:
         raise AuditError("the audit log is empty: no saga has been recorded yet")
     return head
-
-
-def _body(leaf: StoredLeaf) -> str:
-    if leaf.receipt is None:
-        raise AuditError(f"the receipt of leaf {leaf.number} is missing from the log: run `countermand audit verify`")
-    return leaf.receipt.body

@@ -20,9 +20,9 @@ import yaml
 from cachetools import TTLCache
 from pydantic import Field, TypeAdapter, ValidationError
 
+from countermand._files import reading_file
 from countermand.saga.model.access import Ownership, Scope, TenantScope
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.saga.model.user_accounts import has_issuer, issuer_suffix
 
@@ -265,14 +265,11 @@ def load_users(path: Path) -> dict[str, AuthenticatedUser]:
     Raises:
         UsersFileInvalid: The file can't be read, or a user is invalid.
     """
-    try:
+    with reading_file(f"users {path}", UsersFileInvalid):
         text = path.read_text("utf-8")
-        accounts = _ACCOUNTS.validate_python(yaml.safe_load(text))
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsersFileInvalid(f"users {path}: {as_one_line(error)}") from error
-    except yaml.YAMLError:
-        # The parser's message quotes the line, in which someone may have written a token.
-        raise UsersFileInvalid(f"users {path}: not valid YAML") from None
+        entries = yaml.safe_load(text)
+    try:
+        accounts = _ACCOUNTS.validate_python(entries)
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
         field = ": ".join(map(str, first["loc"])) or "file"

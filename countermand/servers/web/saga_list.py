@@ -101,9 +101,7 @@ def _read_receipts(site: SiteContext, saga_id: str) -> list[_ReceiptView]:
 
 def _checked_receipt(leaf: StoredLeaf, ring: Keyring) -> _ReceiptView:
     """Verify a leaf of the audit log against its signed receipt, and return its entries with what is wrong."""
-    if leaf.receipt is None:
-        raise AuditError(f"the receipt of leaf {leaf.number} is missing from the log: run 'countermand audit verify'")
-    checked, findings = check_leaf(leaf.receipt, leaf.entry_rows, leaf.number, ring)
+    checked, findings = check_leaf(leaf.require_receipt(), leaf.entry_rows, leaf.number, ring)
     return _ReceiptView(
         leaf=leaf.number,
         key=checked.receipt.key if checked else "",
