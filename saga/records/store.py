@@ -12,10 +12,10 @@ reused, and each execution has its own record.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import NamedTuple, TypeVarTuple
+from functools import partial
+from typing import NamedTuple, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, Row, Select, select
 from temporalio import activity
@@ -48,6 +48,7 @@ from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery
 from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
+T = TypeVar("T")
 ColumnsT = TypeVarTuple("ColumnsT")
 
 _BODY = "record of a saga"
@@ -117,7 +118,7 @@ class SagaRecordStore(ClosedSagaStore):
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
-        stored = await asyncio.to_thread(self._verified_versions, saga_id, execution)
+        stored = await self._read(partial(self._verified_versions, saga_id, execution), default=())
         versions: list[ClosedSaga] = []
         for version in stored:
             location = location_of(_BODY, version.tenant, version.account, version.saga, version.execution)
@@ -131,14 +132,11 @@ class SagaRecordStore(ClosedSagaStore):
 
     @override
     async def ids_with_digests(self, digests: Collection[str]) -> set[str]:
-        def read() -> set[str]:
-            if (engine := self._database()) is None:
-                return set()
-            with reading(engine) as connection:
-                saga_ids = connection.scalars(select(ReceiptRow.saga).execution_options(yield_per=_READ_AT_ONCE))
-                return {saga_id for saga_id in saga_ids if saga_digest(saga_id) in digests}
+        def read(connection: Connection) -> set[str]:
+            saga_ids = connection.scalars(select(ReceiptRow.saga).execution_options(yield_per=_READ_AT_ONCE))
+            return {saga_id for saga_id in saga_ids if saga_digest(saga_id) in digests}
 
-        return await asyncio.to_thread(read)
+        return await self._read(read, default=set[str]())
 
     @override
     async def revocable_ids(self, task_queues: Collection[str]) -> set[str]:
@@ -168,31 +166,20 @@ class SagaRecordStore(ClosedSagaStore):
     @override
     async def delete_expired(self) -> None:
         # Jobs go first, since only a record may show that an item has ended.
-        await asyncio.to_thread(self._delete_expired_jobs)
+        await self._write(partial(jobs.remove_jobs, jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP)))
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
 
-    def _delete_expired_jobs(self) -> None:
-        if engine := self._database():
-            with writing(engine) as connection:
-                jobs.remove_jobs(jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP), connection)
-
     async def check_current(self) -> None:
         """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""
-
-        def check() -> None:
-            if (engine := self._database()) is not None:
-                # Beginning the transaction is the check.
-                with self._reading_current(engine):
-                    return
-
-        await asyncio.to_thread(check)
+        await self._read(self._check_watermark, default=None)
 
     async def claimant(self, client: Client, action: str) -> StepId | None:
         """Return the step that last claimed a business action of ``once_per``, if any has."""
 
         def read() -> StepId | None:
-            with self._reading_current(self._database_of_claims()) as connection:
+            with reading(self._database_of_claims()) as connection:
+                self._check_watermark(connection)
                 return claims.read_claimant(action, envelope_of(client), connection)
 
         return await asyncio.to_thread(read)
@@ -305,39 +292,31 @@ class SagaRecordStore(ClosedSagaStore):
             raise AuditError("there is no database for the claims of once_per")
         return engine
 
-    @contextmanager
-    def _reading_current(self, engine: Engine) -> Generator[Connection]:
-        """Begin a read transaction, and raise ``AuditLogRewound`` if the database has lost writes.
+    def _check_watermark(self, connection: Connection) -> None:
+        """Raise ``AuditLogRewound`` if the database has lost writes."""
+        if self._watermarks is not None:
+            self._watermarks.check(connection)
 
-        Callers conclude from a missing claim or record that nothing happened, which is wrong after a restore.
-        """
-        with reading(engine) as connection:
-            if self._watermarks is not None:
-                self._watermarks.check(connection)
-            yield connection
-
-    def _verified_versions(self, saga_id: str, execution: str | None) -> list[StoredSagaRecord]:
+    def _verified_versions(self, saga_id: str, execution: str | None, connection: Connection) -> list[StoredSagaRecord]:
         """Return the versions of one execution of a saga; by default, of the newest execution that has not expired.
 
         The records of all its executions are verified, because a changed row could otherwise steer that choice.
         """
-        if (engine := self._database()) is None:
-            return []
+        self._check_watermark(connection)
 
         chosen: list[StoredSagaRecord] = []
-        with self._reading_current(engine) as connection:
-            oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
-            for record in connection.scalars(oldest_first).all():
-                versions = versions_of(connection, record)
-                if fault := record_fault(connection, record, versions, self._keys()):
-                    raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
+        oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
+        for record in connection.scalars(oldest_first).all():
+            versions = versions_of(connection, record)
+            if fault := record_fault(connection, record, versions, self._keys()):
+                raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
 
-                latest = versions[-1]
-                if execution:
-                    if latest.execution == execution:
-                        chosen = versions
-                elif latest.decided >= self._expiry_cutoff():
+            latest = versions[-1]
+            if execution:
+                if latest.execution == execution:
                     chosen = versions
+            elif latest.decided >= self._expiry_cutoff():
+                chosen = versions
         return chosen
 
     async def _list_items(self, client: Client, records: Select[int] | list[int]) -> list[SagaListItem]:
@@ -361,28 +340,35 @@ class SagaRecordStore(ClosedSagaStore):
             items[record] = first_item.model_copy(update=latest)
         return list(items.values())
 
-    async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
-        """Run a query in a thread. A database that does not exist yet has no rows."""
+    async def _read(self, query: Callable[[Connection], T], *, default: T) -> T:
+        """Run a function on one snapshot, in a thread. Returns ``default`` if the database does not exist yet."""
 
-        def read() -> Sequence[Row[*ColumnsT]]:
+        def read() -> T:
             if (engine := self._database()) is None:
-                return ()
+                return default
             with reading(engine) as connection:
-                return connection.execute(query).all()
+                return query(connection)
 
         return await asyncio.to_thread(read)
 
-    async def _delete(self, query: Select[int]) -> None:
-        """Delete the records whose ids a query selects, in several short transactions."""
+    async def _write(self, change: Callable[[Connection], None]) -> None:
+        """Run a function in a transaction, in a thread, unless the database does not exist yet."""
 
-        def delete(records: list[int]) -> None:
+        def write() -> None:
             if engine := self._database():
                 with writing(engine) as connection:
-                    statements.remove(records, connection)
+                    change(connection)
 
+        await asyncio.to_thread(write)
+
+    async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
+        return await self._read(lambda connection: connection.execute(query).all(), default=())
+
+    async def _delete(self, query: Select[int]) -> None:
+        """Delete the records whose ids a query selects, in several short transactions."""
         records = [row.id for row in await self._rows(query)]
         for first in range(0, len(records), _DELETED_AT_ONCE):
-            await asyncio.to_thread(delete, records[first : first + _DELETED_AT_ONCE])
+            await self._write(partial(statements.remove, records[first : first + _DELETED_AT_ONCE]))
 
     def _expiry_cutoff(self) -> int:
         """The time before which a saga must have ended for its record to be expired, in microseconds since 1970."""
