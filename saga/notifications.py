@@ -35,7 +35,7 @@ _SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
 class Notification(FrozenModel):
     """A message to operators. It leaves the system, so it has only ids and tool names: no arguments or results."""
 
-    kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog"]
+    kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog", "rejected_completion"]
     title: str
     body: Text
     page: str = Field(default="", exclude_if=lambda page: not page, description="Its path on the web page.")

@@ -111,6 +111,11 @@ class AuditJournal:
             repeated=step.was_done_before,
         )
 
+    def record_revised_outcome(self, step: SagaStep) -> None:
+        """Record an outcome that replaces the one which the log has for a step."""
+        self._with_outcome.discard(step)
+        self.record_outcome(step)
+
     def record_undo(self, step: SagaStep, actor: str = "executor") -> None:
         """Record that an undo finished or failed."""
         self._add(

@@ -292,6 +292,8 @@ class SagaExecutor:
             self._ledger.fail(conflict)
         self.check_open()
         await self._send_queued()
+        # A provider may have taken back an earlier result meanwhile.
+        self.check_open()
         self._ledger.enter(SagaState.KEPT if self._incomplete_work else SagaState.COMMITTED)
         await self._close()
         return self.report()

@@ -4,7 +4,7 @@ The step runner, the rollback and the undos all work on one ``SagaLedger``. A wo
 rollback builds its own ledger from the recorded steps, and so runs the same undos.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from functools import partial
 
@@ -86,7 +86,7 @@ class SagaLedger:
         self.four_eyes = False
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
-        CompletionHandler(lambda: self.steps, options.approver).register()
+        CompletionHandler(self).register()
 
     @property
     def pending(self) -> tuple[PendingStep, ...]:
@@ -129,6 +129,17 @@ class SagaLedger:
         if self.failure is None:
             self.failure = cause.model_copy(update={"undeclared": self.undeclared or cause.undeclared})
         return SagaFailed(self.failure)
+
+    def retract(self, step: SagaStep, completion: StepCompletion) -> None:
+        """Fail the saga, because a call that it has built on has failed after all, as when a transfer is returned."""
+        step.forward.attribute_to(f"operator:{completion.by}")
+        step.record_pending_failure(completion.failure)
+        if self.pivoted:
+            # The saga can't be rolled back. With this step in doubt, its run can't be resumed and commit either.
+            step.forward.revise_outcome(CallOutcome.UNKNOWN)
+        self.journal.record_revised_outcome(step)
+        message = f"{step.tool.name}: it was reported as done, and then as failed: {completion.failure}"
+        self.fail(RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=message))
 
     def keep(self, finished: Sequence[SagaStep], cause: RollbackCause) -> None:
         """Record that these steps stay in effect, although the saga failed with this cause."""
@@ -229,9 +240,8 @@ def check_reference(completion: StepCompletion, reference: str | None) -> None:
 class CompletionHandler:
     """Handles the update ``countermand.complete``, which reports on a pending call or undo."""
 
-    def __init__(self, steps: Callable[[], Sequence[SagaStep]], approver: str) -> None:
-        self._steps = steps
-        self._approver = approver
+    def __init__(self, ledger: SagaLedger) -> None:
+        self._ledger = ledger
         self._hints = 0
 
     def register(self) -> None:
@@ -240,7 +250,12 @@ class CompletionHandler:
 
     def _complete(self, received: ValidatedCompletion) -> bool:
         """Hand a completion to the step's poll schedule, which wakes the task that acts on it."""
-        step, wait = self._awaiting(received.completion)
+        step = self._step_of(received.completion)
+        if self._is_retraction(step, received.completion):
+            self._ledger.retract(step, received.completion)
+            return True
+
+        wait = _wait_for(step, received.completion)
         if received.completion.status == "changed":
             wait.poll_now()
             self._hints += 1
@@ -253,35 +268,51 @@ class CompletionHandler:
 
     def _check(self, received: ValidatedCompletion) -> None:
         """The update's validator. A completion that it rejects leaves no event in the history."""
-        check_signature(received.completion, self._approver)
-        _, wait = self._awaiting(received.completion)
-        check_reference(received.completion, wait.pending.reference)
+        completion = received.completion
+        check_signature(completion, self._ledger.options.approver)
+        step = self._step_of(completion)
+        if self._is_retraction(step, completion):
+            check_reference(completion, step.call.reference)
+        else:
+            check_reference(completion, _wait_for(step, completion).pending.reference)
 
-    def _awaiting(self, completion: StepCompletion) -> tuple[SagaStep, PollSchedule]:
-        """The step that waits for a completion, and its poll schedule.
-
-        Raises:
-            ApplicationError: ``NOT_YET`` if the sender should try again, and otherwise ``NOT_AWAITED``.
-        """
+    def _step_of(self, completion: StepCompletion) -> SagaStep:
+        """The step that a completion is about. Raises ``ApplicationError`` if this workflow does not take it."""
         step_key = step_of(completion).call_key
-        step = next((step for step in self._steps() if step.call.step_key == step_key), None)
+        step = next((step for step in self._ledger.steps if step.call.step_key == step_key), None)
         is_excess_hint = completion.status == "changed" and self._hints >= _MAX_HINTS
         if step is None or is_excess_hint:
             raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
+        return step
 
-        wait = step.polling
-        # A call and its undo have different keys, so a late completion of the call can't end the wait for its undo.
-        if wait is not None and wait.listening and wait.pending.key == completion.key:
-            return step, wait
+    def _is_retraction(self, step: SagaStep, completion: StepCompletion) -> bool:
+        """Whether a completion reports the failure of a pending call that is done, in a saga that may still commit."""
+        # A step without a task was taken over from another workflow, only to be undone.
+        has_returned = step.scheduling.task is not None and step.scheduling.task.done()
+        was_pending_and_is_done = has_returned and step.is_finished and step.call.reference is not None
+        may_commit = self._ledger.state is SagaState.OPEN and self._ledger.failure is None
+        return bool(completion.failure) and not completion.undo and was_pending_and_is_done and may_commit
 
-        # A webhook can arrive before the "pending" response, or during a poll.
-        if completion.undo:
-            is_busy = step.undo.status is CompensationStatus.PENDING
-        else:
-            is_busy = step.scheduling.task is not None and not step.scheduling.task.done()
-        if is_busy:
-            raise ApplicationError("its step is busy", type=NOT_YET)
-        raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
+
+def _wait_for(step: SagaStep, completion: StepCompletion) -> PollSchedule:
+    """The poll schedule with which a step waits for a completion.
+
+    Raises:
+        ApplicationError: ``NOT_YET`` if the sender should try again, and otherwise ``NOT_AWAITED``.
+    """
+    wait = step.polling
+    # A call and its undo have different keys, so a late completion of the call can't end the wait for its undo.
+    if wait is not None and wait.listening and wait.pending.key == completion.key:
+        return wait
+
+    # A webhook can arrive before the "pending" response, or during a poll.
+    if completion.undo:
+        is_busy = step.undo.status is CompensationStatus.PENDING
+    else:
+        is_busy = step.scheduling.task is not None and not step.scheduling.task.done()
+    if is_busy:
+        raise ApplicationError("its step is busy", type=NOT_YET)
+    raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
 
 
 # The metrics of sagas, by Temporal's meter, which records nothing while a history is replayed.

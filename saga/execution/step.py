@@ -458,6 +458,15 @@ class SagaStep:
         """Record that the call was not made."""
         self.fail(CallOutcome.REFUSED, CauseKind.REFUSED, reason)
 
+    def record_pending_failure(self, reason: str) -> None:
+        """Record that the provider says that a pending call has failed, without an effect."""
+        self.refuse(reason)
+        self.forward.discard_result()
+        if self.tool.undoes_by_key and self.tool.undo is not None:
+            # "Unknown" makes the undo run. An undo by key can't hit another party's effect, and it closes what the user
+            # could still try again, such as a declined payment.
+            self.forward.revise_outcome(CallOutcome.UNKNOWN)
+
     def value(self) -> BaseModel:
         """The result of a step that is done."""
         return load(self.tool.result, self.forward.result)

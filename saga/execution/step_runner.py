@@ -302,7 +302,7 @@ async def _poll(step: SagaStep) -> None:
     """Ask the probe about a pending call, and record its outcome if it has ended."""
     probed = await call_probe(step)
     if probed.failure:
-        _record_pending_failure(step, probed.failure)
+        step.record_pending_failure(probed.failure)
     elif step.forward.result is not None:
         # ``call_probe`` has stored the result that the probe found.
         step.forward.succeed(step.forward.result)
@@ -315,15 +315,6 @@ def _record_completion(step: SagaStep, received: ValidatedCompletion) -> None:
     """Record the outcome of a pending call that a webhook or an operator has reported."""
     step.forward.attribute_to(f"operator:{received.completion.by}")
     if received.result is None:
-        _record_pending_failure(step, received.completion.failure)
+        step.record_pending_failure(received.completion.failure)
     else:
         step.forward.succeed(received.result)
-
-
-def _record_pending_failure(step: SagaStep, reason: str) -> None:
-    """Record that the provider says that a pending call has failed, without an effect."""
-    step.refuse(reason)
-    if step.tool.undoes_by_key and step.tool.undo is not None:
-        # "Unknown" makes the undo run. An undo by key can't hit another party's effect, and it closes what the user
-        # could still try again, such as a declined payment.
-        step.forward.revise_outcome(CallOutcome.UNKNOWN)

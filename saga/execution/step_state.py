@@ -318,6 +318,10 @@ class ForwardCallState:
         """Record that a webhook or an operator reported the outcome."""
         self.completed_by = actor
 
+    def discard_result(self) -> None:
+        """Forget a result that the provider has taken back."""
+        self.result = None
+
     def discard_partial_result(self) -> None:
         """Track only the unconfirmed rest of a call whose confirmed part was undone."""
         self.result = None

@@ -7,6 +7,7 @@ the report whatever happens next. What the delivery does depends on the step:
 - The step waits for the report: it gets it (``applied``).
 - The step is busy, or no worker runs: the delivery is retried (``queued``).
 - The step has ended, and the report changes nothing (``ignored``).
+- The transfer was done, and has failed after all: an open saga fails (``applied``). Otherwise the report is rejected.
 - The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
 
 A step's ``compensation`` is the state of its undo. Its ``call.reference`` is the provider's id for the call, and is set
@@ -83,11 +84,12 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
         signer: Signs the completion, for a saga with ``SagaOptions.approver``.
 
     Returns:
-        ``applied``: the step waited for it. ``queued``: it is stored until the step, or a worker, is ready.
+        ``applied``: its saga has taken it. ``queued``: it is stored until the step, or a worker, is ready.
         ``ignored``: the step had ended before. ``reopened``: it contradicts a rollback, which now continues.
 
     Raises:
-        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
+        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong. Or the
+            call is reported as failed, too late for a saga that has counted it as done.
         TemporalUnreachable: It is not known yet whether the step exists. Send the completion again.
     """
     saga, step = await _find_step(client, completion)
@@ -173,9 +175,15 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
     completion = delivery.completion
     # The step is read again, because it may have ended while the completion was offered.
     saga, step = await _find_step(client, completion)
-    # The saga knew that the call was done, and so has kept or undone it. A read has no effect to correct.
-    call_needs_no_correction = step.outcome is CallOutcome.DONE or tool.effect is EffectKind.READ
-    if call_needs_no_correction and not completion.undo:
+    if tool.effect is EffectKind.READ:
+        return "ignored"
+    if step.outcome is CallOutcome.DONE and not completion.undo:
+        if completion.failure:
+            raise InvalidCompletion(
+                f"step {step.no} of {saga.id} was done, and its saga has acted on that: check the call at its "
+                "provider, and revoke the saga if it has committed"
+            )
+        # The saga knew that the call was done, and so has kept or undone it.
         return "ignored"
     # The saga's workflow was terminated, and its recovery has not begun. That may yet undo the step.
     awaits_recovery = saga.state in UNFINISHED and saga.residuals is None

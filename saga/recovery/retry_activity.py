@@ -5,6 +5,7 @@ from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
+from temporalio.exceptions import ActivityError
 from temporalio.workflow import ActivityConfig
 
 from countermand.saga.locks.messages import RELEASE_LOCKS
@@ -19,6 +20,9 @@ from countermand.saga.model.default_timeouts import (
     RetryActivityInput,
 )
 from countermand.saga.model.ids import AUDIT, saga_id_of
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.pending import StepCompletion, step_of
+from countermand.saga.model.workflow_helpers import workflow_logger
 from countermand.saga.notifications import Notification, notify, this_hour
 
 _ALERT_AFTER_SECONDS = 60
@@ -61,7 +65,28 @@ class RetryActivity:
             await workflow.wait([running], timeout=_ALERT_AFTER_SECONDS)
             if not running.done():
                 await _alert_of_audit_backlog()
-        return await running
+        try:
+            return await running
+        except ActivityError as error:
+            if retry.activity == DELIVER_COMPLETION:
+                await _alert_of_rejection(StepCompletion.model_validate(retry.args[0]), error)
+            raise
+
+
+async def _alert_of_rejection(completion: StepCompletion, error: ActivityError) -> None:
+    """Notify the operators of a rejected completion. Its sender may have got ``queued``, or may be a webhook."""
+    workflow_id = workflow.info().workflow_id
+    # The reason may quote the result, so only the log gets it.
+    workflow_logger.warning("%s was rejected: %s", workflow_id, masked_for_log(str(error.cause)))
+    rejection = Notification(
+        kind="rejected_completion",
+        title=f"A completion for saga {completion.saga_id} was rejected",
+        body=(
+            f"Step {step_of(completion).step_no} was reported as {completion.status}, and nothing was changed. "
+            f"See why: temporal workflow show --workflow-id {workflow_id}"
+        ),
+    )
+    await notify(rejection, once_per=workflow_id)
 
 
 async def _alert_of_audit_backlog() -> None:

@@ -16,7 +16,7 @@ from countermand.operations import InvalidCompletion, StepCompletion, complete, 
 from countermand.saga import CauseKind
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.reports import PendingStep, can_go_forward
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
@@ -47,6 +47,7 @@ async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pend
 
 SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer)
 ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
+MAIL = PlannedStep(tool="mail_now", args={"what": "hello"})
 PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
 
 
@@ -109,8 +110,9 @@ async def test_only_the_first_valid_completion_counts_and_a_revoke_gets_its_resu
             await order.report(**news)
 
     assert await asyncio.gather(order.report(key, **PAID), order.report(key, **PAID)) == ["applied"] * 2
-    assert await order.report(key, status="failed") == "ignored"
     assert (await order.handle.result()).state is SagaState.COMMITTED
+    with pytest.raises(InvalidCompletion, match="was done"):
+        await order.report(key, status="failed")
     await revoke(saga_env.client, order.handle.id, by="test", actor="user", reason="returned")
     assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
 
@@ -211,3 +213,39 @@ async def test_a_completion_with_a_declined_result_commits_nothing(saga_env: Sag
     await order.handle.result()
 
     assert order.books.booked == []
+
+
+@pytest.mark.parametrize(
+    ("before", "state", "refunds"),
+    [(ROOM, SagaState.COMPENSATED, ["receipt 8"]), (MAIL, SagaState.NEEDS_ATTENTION, [])],
+)
+async def test_a_saga_does_not_commit_on_a_call_that_was_done_and_then_failed(
+    saga_env: SagaEnv, before: PlannedStep, state: SagaState, refunds: list[str]
+) -> None:
+    transfer = PlannedStep(tool="blind_transfer", args={})
+    order = Order(saga_env, await saga_env.start_plan(before, transfer, transfer))
+    first = (await order.awaited()).key
+    await order.report(first, **PAID)
+    second = (await order.awaited()).key
+
+    await order.report(first, status="failed", reason="the transfer was returned")
+    await order.report(second, status="done", result={"receipt": 8})
+    report = await order.handle.result()
+
+    assert (report.state, order.books.booked, order.books.refunds) == (state, [], refunds)
+    assert not can_go_forward(report)
+
+
+async def test_operators_hear_of_a_queued_completion_that_is_rejected(
+    saga_env: SagaEnv, caplog: pytest.LogCaptureFixture
+) -> None:
+    order = await Order.start(saga_env, "blind_transfer")
+    key = (await order.awaited()).key
+
+    # The delivery is the same whether or not its sender still waits for it.
+    with pytest.raises(InvalidCompletion):
+        await order.report(key, status="done", result={"receipt": "seven"})
+
+    assert "not a result of blind_transfer" in caplog.text
+    assert f"A completion for saga {order.handle.id} was rejected" in caplog.text
+    await order.handle.cancel()
