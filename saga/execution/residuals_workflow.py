@@ -36,7 +36,6 @@ from countermand.saga.execution.undo import (
 )
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import publish_state
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
@@ -414,6 +413,10 @@ class ResidualsWorkflow:
         if not step.needs_operator:
             # Its retries or rechecks end here, so reports must not show them as under way.
             step.undo.give_up()
+        for reservation in self._unresolved():
+            if reservation.covers(step):
+                # The money is spent, so there is nothing to release.
+                reservation.undo.succeed(effective=False, evidence="returned")
 
         # The earlier undos keep waiting: what stays may depend on their steps, as a credit does on its debit.
         blocked = [str(other.no) for other in waiting_undos(self._steps) if other.no < step.no or step.undo.holds_saga]
@@ -449,7 +452,7 @@ class ResidualsWorkflow:
         if any(step.undo.holds_saga for step in self._held):
             done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
             is_any_in_doubt = any(step not in done for step in self._unresolved())
-            calls = [step for step in done if step.tool.name != RESERVE_LIMIT]
+            calls = [step for step in done if not step.is_reservation]
             is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in calls)
             return not (is_any_in_doubt or is_any_undone or self._given_up)
         return self._ledger.pivoted and all(

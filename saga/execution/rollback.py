@@ -28,7 +28,7 @@ from countermand.saga.execution.residuals_workflow import ResidualsInput, Residu
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput
+from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import SagaState
@@ -70,10 +70,9 @@ async def _keep_finished(ledger: SagaLedger) -> None:
 
 
 def _finished_steps(steps: Sequence[SagaStep]) -> list[SagaStep]:
-    """The finished steps, without the reservations against a daily limit that no finished purchase follows."""
+    """The finished steps, without the reservations against a daily limit that cover no finished purchase."""
     finished = [step for step in steps if step.is_finished]
-    last_purchase = max((step.no for step in finished if step.tool.price is not None), default=0)
-    return [step for step in finished if step.tool.name != RESERVE_LIMIT or step.no < last_purchase]
+    return [step for step in finished if not step.is_reservation or any(map(step.covers, finished))]
 
 
 async def _find_outcomes(ledger: SagaLedger) -> None:

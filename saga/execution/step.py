@@ -33,7 +33,7 @@ from countermand.saga.execution.step_state import (
 )
 from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import DEFAULT_RULES, InnerCallRules, StepOutput
+from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
@@ -174,6 +174,15 @@ class SagaStep:
     def irreversible(self) -> bool:
         """Whether the step can't be undone. A call that ``once_per`` does not repeat has no effect to undo."""
         return self.tool.effect is EffectKind.IRREVERSIBLE and not self.once_per.is_duplicate
+
+    @property
+    def is_reservation(self) -> bool:
+        """Whether the step only counts other steps against a daily limit."""
+        return self.tool.name == RESERVE_LIMIT
+
+    def covers(self, purchase: "SagaStep") -> bool:
+        """Whether the step is the reservation of a purchase. After a reset, its number alone would not show that."""
+        return self.is_reservation and purchase.call.reservation == self.no
 
     @property
     def was_done_before(self) -> bool:
@@ -360,6 +369,10 @@ class SagaStep:
         """Connect the step with the client request that ``call`` names."""
         self.call = call
         self.client_options = options
+
+    def link_to_reservation(self, reservation: "SagaStep") -> None:
+        """Name the call's reservation in the activity's input, so that every workflow that undoes it knows that."""
+        self.call = self.call.model_copy(update={"reservation": reservation.no})
 
     def record_approval(self, answer: str) -> None:
         """Add an approval to the activity's input, from which a recovery rebuilds the audit entries."""

@@ -28,7 +28,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.execution.activity_scheduling import call_probe, call_undo, call_undoable
 from countermand.saga.execution.ledger import SagaLedger, count_undo
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
+from countermand.saga.model.activity_inputs import CONFLICT, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import ToolBusy
@@ -153,21 +153,7 @@ def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
 
 def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
     """Return True if a reservation has to stay counted, because a purchase may remain despite the rollback."""
-    # Only a rollback's residuals are retried in the background, where the ledger has no ``failure``.
-    is_rollback = ledger.failure is not None or step.undo.retries is not None
-    for purchase in _purchases_after(step, ledger.steps):
-        # The saga is being rolled back, or has tried to undo that purchase alone.
-        should_be_gone = is_rollback or purchase.undo.status is not CompensationStatus.NONE
-        if should_be_gone and purchase.may_be_in_effect:
-            return True
-    return False
-
-
-def _purchases_after(step: SagaStep, steps: Sequence[SagaStep]) -> list[SagaStep]:
-    """The purchases that a step may have reserved part of a daily limit for. The history does not say which it has."""
-    if step.tool.name != RESERVE_LIMIT:
-        return []
-    return [other for other in steps if other.no > step.no and other.tool.price is not None]
+    return any(purchase.may_be_in_effect for purchase in filter(step.covers, ledger.steps))
 
 
 async def _next_attempt(ledger: SagaLedger, step: SagaStep, *, in_background: bool) -> int | None:
@@ -458,7 +444,7 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
     """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
-    for purchase in _purchases_after(step, steps):
+    for purchase in filter(step.covers, steps):
         is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
         is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted
         if is_being_undone and not is_left:

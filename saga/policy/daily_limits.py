@@ -59,7 +59,7 @@ def _reservation_of(call: StepContext, args: ReserveLimit) -> Generator["LimitRe
 
 async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> UndoResult:
     """Release the reservation, unless its money may be spent."""
-    # The executor sets ``spent`` if a later purchase of the saga could not be undone.
+    # The executor sets ``spent`` if a purchase that the reservation covers could not be undone.
     if args.spent:
         return UndoResult(effective=False, detail="a purchase may remain, so it still counts against the limit")
     with _reservation_of(call, args) as reservation:
@@ -139,6 +139,7 @@ class DailyLimitReservations:
     def assign(self, reservation: SagaStep, step: SagaStep) -> None:
         """Record that a reservation covers a step."""
         self._covered.setdefault(reservation, []).append(step)
+        step.link_to_reservation(reservation)
 
     async def release_unused(self) -> None:
         """Release what was reserved for calls that were refused, for example because a card was declined."""

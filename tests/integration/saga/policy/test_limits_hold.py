@@ -195,6 +195,54 @@ async def test_a_refund_by_an_operator_frees_only_its_own_share_of_the_day(sagas
     assert bought == ["wire", "rent", "wire"]
 
 
+@pytest.mark.real_temporal
+def test_a_purchase_in_doubt_keeps_only_its_own_share_of_the_day(sagas: Countermand) -> None:
+    desk = Desk(price=one_euro, alternatives=[])
+
+    @compensable(undo=lambda call: desk.cancel(call.result), price=one_euro, alternatives=[])
+    def charge_in_doubt() -> dict[str, int]:
+        raise TimeoutError
+
+    options: Any = {"policy": Policy(limits=Limits(day=Limit(count=2))), "principal": new_tenant()}
+    with suppress(SagaRolledBack), sagas.transaction(**options):
+        desk.book("undone")
+        charge_in_doubt()
+    for what in "lamp", "too much":
+        with suppress(SagaRolledBack), sagas.transaction(**options):
+            desk.book(what)
+
+    assert desk.booked == ["lamp"]
+
+
+@pytest.mark.parametrize("is_irreversible", [False, True])
+async def test_a_purchase_that_is_given_up_keeps_its_share_without_another_decision(
+    sagas: Countermand, *, is_irreversible: bool
+) -> None:
+    bought: list[str] = []
+
+    async def buy(what: str) -> None:
+        bought.append(what)
+
+    if is_irreversible:
+        purchase = irreversible(approval="never", price=one_euro, alternatives=[])(buy)
+    else:
+        purchase = compensable(undo=lambda _: False, price=one_euro, alternatives=[])(buy)
+    options: Any = {"policy": PER_DAY, "principal": new_tenant()}
+    async with Countermand(purchase, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        with suppress(SagaRolledBack):
+            async with shop.transaction(**options) as stopped:
+                await purchase("lamp")
+                raise LookupError
+        give_up = ResidualDecision(step_no=2, choice=ResidualAction.GIVE_UP, by="grace", reason="it has shipped")
+        await decide(await shop.client(), stopped.id, give_up)
+        with suppress(SagaRolledBack):
+            async with shop.transaction(**options):
+                await purchase("too much")
+
+        assert [residual.tool for residual in (await shop.areport(stopped.id)).residuals] == ["buy"]
+    assert bought == ["lamp"]
+
+
 def stopped_past_its_pivot(
     sagas: Countermand, desk: Desk, *rest: Any, books_again: bool = False, **options: Any
 ) -> tuple[Any, list[str]]:
