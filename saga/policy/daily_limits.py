@@ -122,8 +122,11 @@ class DailyLimitReservations:
         args = ReserveLimit(day=workflow.now().date(), price=call.price, limit=self._limit).model_dump(mode="json")
         is_already_counted = not self._spending.adds_cost(call, call.price)
         purchase = purchase_of(call.tool, call.args)
+        original = self._spending.original_of(call)
 
         for reservation, steps in reversed(self._covered.items()):
+            if original in steps:
+                return reservation
             if is_already_counted and any(expense.purchase == purchase for expense in self._spending.expenses(steps)):
                 # A delivery shares its payment's reservation. It must wait for that reservation too, which may still
                 # be refused if the two calls run in parallel.

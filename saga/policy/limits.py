@@ -102,10 +102,17 @@ class InheritedSpending(FrozenModel):
 
 @dataclass
 class _CountedCall:
-    """A step as limits count it. ``tool`` is the current name of its tool, which a later release may change."""
+    """A step as limits count it.
+
+    Attributes:
+        tool: The current name of its tool, which a later release may change.
+        original: The equal ``once_per`` call that was under way when this one was admitted.
+    """
 
     tool: str
     expense: StepExpense | None
+    price: Money | None
+    original: SagaStep | None
 
 
 class SpendingTracker:
@@ -131,7 +138,25 @@ class SpendingTracker:
     def add(self, call: ValidatedCall, step: SagaStep) -> None:
         """Count a call."""
         expense = _expense(call, call.price, step.call.step_key) if call.price else None
-        self._calls[step] = _CountedCall(step.tool.name, expense)
+        self._calls[step] = _CountedCall(step.tool.name, expense, call.price, self.original_of(call))
+
+    def original_of(self, call: ValidatedCall) -> SagaStep | None:
+        """An equal ``once_per`` call that counts already. Only one of the two can have an effect."""
+        if not call.action:
+            return None
+        wanted = (call.action, call.args, call.price, call.caller.agent)
+        for step, counted in self._calls.items():
+            is_equal = (step.once_per.action, step.args, counted.price, step.call.agent) == wanted
+            if is_equal and _may_have_effect(step) and not step.once_per.is_gone:
+                return step
+        return None
+
+    def _counts(self, step: SagaStep) -> bool:
+        """Whether a step counts against limits. Until it has an outcome, its original counts in its place."""
+        original = self._calls[step].original
+        if original is not None and step.forward.outcome is None and _may_have_effect(original):
+            return False
+        return _may_have_effect(step)
 
     def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
@@ -145,7 +170,7 @@ class SpendingTracker:
 
     def steps(self, tool: str, agent: str | None = None) -> list[SagaStep]:
         """Return a tool's steps that count against limits: the steps of all callers, or of one agent."""
-        of_tool = [step for step, call in self._calls.items() if call.tool == tool and _counts(step)]
+        of_tool = [step for step, call in self._calls.items() if call.tool == tool and self._counts(step)]
         if agent is None:
             return of_tool
         return [step for step in of_tool if step.call.agent == agent]
@@ -157,7 +182,7 @@ class SpendingTracker:
         expenses: list[StepExpense] = []
         for step in steps:
             expense = self._calls[step].expense
-            if expense and _counts(step):
+            if expense and self._counts(step):
                 expenses.append(expense)
         return expenses
 
@@ -188,6 +213,8 @@ class SpendingTracker:
         """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
         self._check_declares_cost(call)
         self._check_agent(call)
+        if self.original_of(call) is not None:
+            return
 
         expense = _expense(call, call.price) if call.price else None
         for agent, limit in self._tool_limits(call):
@@ -290,8 +317,8 @@ def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
     )
 
 
-def _counts(step: SagaStep) -> bool:
-    """Whether a step counts against limits: unless it certainly has no effect. So a step in doubt keeps counting."""
+def _may_have_effect(step: SagaStep) -> bool:
+    """False only if a step certainly has no effect. So a step in doubt keeps counting against limits."""
     undone = step.undo.status in {CompensationStatus.DONE, CompensationStatus.NOOP} and not step.awaits_recheck
     # A duplicate step reuses an earlier call's result (``once_per``), and makes no call itself.
     return step.forward.outcome is not CallOutcome.REFUSED and not undone and not step.once_per.is_duplicate

@@ -243,6 +243,30 @@ async def test_a_purchase_that_is_given_up_keeps_its_share_without_another_decis
     assert bought == ["lamp"]
 
 
+@pytest.mark.parametrize("scope", ["saga", "day"])
+@pytest.mark.parametrize("is_irreversible", [False, True])
+async def test_two_equal_once_per_calls_of_one_message_count_once(
+    sagas: Countermand, scope: str, *, is_irreversible: bool
+) -> None:
+    bought: list[str] = []
+
+    async def buy(what: str) -> None:
+        bought.append(what)
+
+    options: Any = {"price": one_euro, "alternatives": [], "once_per": "{args.what}"}
+    if is_irreversible:
+        purchase = irreversible(approval="never", **options)(buy)
+    else:
+        purchase = compensable(undo=lambda call: bought.remove(call.args["what"]), **options)(buy)
+    policy = Policy(limits=Limits.model_validate({scope: Limit(count=2)}))
+    graph = create_agent(Scripted(script=["buy:lamp buy:lamp buy:pen"]), [purchase])
+    async with Countermand(purchase, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        state = await shop.wrap(graph, policy=policy, principal=new_tenant(), on_rollback="return").ainvoke(GO)
+
+    assert (sorted(bought), state.report.state) == (["lamp", "pen"], SagaState.COMMITTED)
+    assert [message.status for message in state["messages"] if message.type == "tool"] == 3 * ["success"]
+
+
 def stopped_past_its_pivot(
     sagas: Countermand, desk: Desk, *rest: Any, books_again: bool = False, **options: Any
 ) -> tuple[Any, list[str]]:
