@@ -308,7 +308,7 @@ async def holds_locks(client: Client, workflow_id: str) -> bool:
     awaits_recovery = last.status in _CUT_OFF or _state(last) in UNFINISHED
     if not awaits_recovery:
         return False
-    # A saga that was cut off before its first call gets no recovery.
+    # A saga that was cut off before its first call has nothing to undo, so nobody has to wait for its recovery.
     return bool(await all_steps(client, saga_id))
 
 

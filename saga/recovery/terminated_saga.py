@@ -20,10 +20,11 @@ from countermand.saga.history.runs import (
     describe_workflow,
     inherited_options,
 )
+from countermand.saga.history.temporal_queries import owner_in
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, CauseKind, RollbackCause, SagaState
-from countermand.saga.model.types import SagaOptions
+from countermand.saga.model.types import ANONYMOUS, Principal, SagaOptions
 from countermand.saga.recovery.residuals_client import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.saga_reader import deciding_run, final_state
 from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSagaInput, resume_revocation, start_undo, tools_for
@@ -45,6 +46,7 @@ class SagaWorkflowStatuses:
     revocation: WorkflowExecutionStatus | None = None
     residuals: WorkflowExecutionStatus | None = None
     state: SagaState | None = None
+    owner: Principal | None = None
     task_queue: str = ""
     run_id: str = ""
     returned: bool = False
@@ -127,6 +129,7 @@ async def read_snapshot(client: Client, saga_id: str) -> SagaWorkflowStatuses:
         revocation=revocation.status if revocation else None,
         residuals=residuals.status if residuals else None,
         state=final_state(saga, recovery) if saga else None,
+        owner=owner_in(saga.typed_search_attributes) if saga else None,
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
         returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
@@ -135,13 +138,11 @@ async def read_snapshot(client: Client, saga_id: str) -> SagaWorkflowStatuses:
 
 
 async def _roll_back(client: Client, saga_id: str, statuses: SagaWorkflowStatuses, options: SagaOptions) -> bool:
-    """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
+    """Start the recovery workflow; returns False if another caller started it. Without steps, it only ends the saga."""
     steps = await all_steps(client, saga_id)
     tools = await tools_for(client, saga_id)
     if missing := {step.tool for step in steps if tools.find(step.tool) is None}:
         raise ToolMissing(*missing)
-    if not steps:
-        return False
 
     status = statuses.saga.name.lower() if statuses.saga else "closed"
     trigger = RecoveryTrigger(
@@ -151,7 +152,14 @@ async def _roll_back(client: Client, saga_id: str, statuses: SagaWorkflowStatuse
     )
     reason = f"the saga's workflow was {status}"
     # ``slim`` drops large arguments and results, which the undos then read from the histories.
-    start = UndoSagaInput(saga_id=saga_id, why=trigger, reason=reason, steps=slim(steps), options=options)
+    start = UndoSagaInput(
+        saga_id=saga_id,
+        why=trigger,
+        reason=reason,
+        steps=slim(steps),
+        principal=statuses.owner or ANONYMOUS,
+        options=options,
+    )
     # A saga that was recovered, reset and terminated again is recovered again.
     again = statuses.recovery is WorkflowExecutionStatus.COMPLETED
     return await start_undo(client, start, statuses.task_queue, again=again)

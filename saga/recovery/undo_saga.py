@@ -43,7 +43,7 @@ from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, Sa
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
-from countermand.saga.model.types import EffectKind, FrozenModel, SagaOptions
+from countermand.saga.model.types import ANONYMOUS, EffectKind, FrozenModel, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import final_state, read_report, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 
@@ -78,12 +78,13 @@ class RevocationTrigger(FrozenModel):
 
 
 class UndoSagaInput(FrozenModel):
-    """A saga without a running workflow, why it is undone, and the steps that its histories record."""
+    """A saga without a running workflow, why it is undone, and the steps that its histories record, if any."""
 
     saga_id: str
     why: RecoveryTrigger | RevocationTrigger
     reason: str
-    steps: tuple[RecordedStep, ...] = Field(min_length=1)
+    steps: tuple[RecordedStep, ...]
+    principal: Principal = Field(default=ANONYMOUS, description="Its owner, if it has no step that names one.")
     options: SagaOptions = SagaOptions()
 
 
@@ -94,7 +95,7 @@ class UndoSaga:
     @workflow.init
     def __init__(self, start: UndoSagaInput) -> None:
         steps = [SagaStep.of(step, served_tools()) for step in start.steps]
-        self._saga = SagaExecutor(start.options, recovered=(start.saga_id, steps))
+        self._saga = SagaExecutor(start.options, principal=start.principal, recovered=(start.saga_id, steps))
         why = start.why
         if isinstance(why, RevocationTrigger):
             self._record_revocation(why, start.reason)

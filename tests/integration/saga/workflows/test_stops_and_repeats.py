@@ -1,9 +1,11 @@
 """A workflow's saga: the order of its steps, a stop after its pivot, and a repeated request."""
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 
 import pytest
+from temporalio.common import WorkflowIDReusePolicy
 
 from countermand import (
     FrozenModel,
@@ -14,6 +16,8 @@ from countermand import (
     Toolset,
     irreversible,
 )
+from countermand.saga.history.temporal_queries import initial_state, owner_in
+from countermand.saga.idempotency.requests import IdempotentRequest, start_once
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
@@ -121,3 +125,31 @@ async def test_a_key_is_tried_again_after_a_rollback_but_not_after_a_revocation(
 
     assert [failed.state, placed.state, repeat.state] == ["compensated", "committed", "compensated"]
     assert (repeat.id, await saga_env.world.active_effects()) == (placed.id, [])
+
+
+async def test_a_key_is_tried_again_after_its_saga_was_terminated_before_its_first_step(saga_env: DemoEnv) -> None:
+    client = saga_env.client
+    plan = Plan(steps=(PlannedStep(tool="ship_valuables"),), principal=Principal(user="ada", tenant="acme"))
+    request = IdempotentRequest(saga_env.new_id(), saga_env.task_queue, plan.principal, "ship")
+
+    async def start(saga_id: str, memo: Mapping[str, str]) -> None:
+        await client.start_workflow(
+            PlannedSaga.run,
+            plan,
+            id=saga_id,
+            task_queue=saga_env.task_queue,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            memo=memo,
+            search_attributes=initial_state(saga_id, plan.options, plan.principal),
+        )
+
+    first = await start_once(client, request, start)
+    await client.get_workflow_handle(first.saga_id).terminate()
+    assert await recover(client, first.saga_id)
+    recovery = client.get_workflow_handle(f"recover/{first.saga_id}", result_type=SagaReport)
+    assert (await recovery.result()).state is SagaState.COMPENSATED
+    second = await start_once(client, request, start)
+
+    assert second.is_new
+    assert owner_in((await recovery.describe()).typed_search_attributes) == plan.principal
+    await client.get_workflow_handle(second.saga_id).cancel()

@@ -69,7 +69,7 @@ async def final_state_of(env: DemoEnv, saga_id: str) -> SagaState:
     if (await handle.describe()).status is WorkflowExecutionStatus.COMPLETED:
         return (await handle.result()).state
     if not await recover(env.client, saga_id):
-        # No step had been scheduled, so there is nothing to undo.
+        # The saga had not begun, so there is nothing to undo.
         return SagaState.COMPENSATED
     return (await env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}").result()).state
 
