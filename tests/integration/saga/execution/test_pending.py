@@ -11,8 +11,17 @@ from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Pending, SagaReport, SagaState, StepContext, Toolset, compensable
-from countermand.operations import InvalidCompletion, StepCompletion, complete, revoke, settled
+from countermand import Call, Failed, Pending, SagaReport, SagaState, StepContext, ToolRefused, Toolset, compensable
+from countermand.operations import (
+    InvalidCompletion,
+    ResidualAction,
+    ResidualDecision,
+    StepCompletion,
+    complete,
+    decide,
+    revoke,
+    settled,
+)
 from countermand.saga import CauseKind
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.idempotency_keys import undo_key_of
@@ -45,7 +54,27 @@ async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pend
     return Pending(reference="tr_1", deadline=deadline)
 
 
-SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer)
+def _refund_or_poll(call: Call) -> Pending | Failed | None:
+    """Pays once for each key. ``transfer`` is the bank's response to a poll."""
+    books = BOOKS[call.step.saga_id]
+    if call.undo_reference is None:
+        if call.undo_key not in books.refunds:
+            books.refunds.append(call.undo_key)
+        return Pending(reference=call.undo_key, deadline=timedelta(days=1), poll_after=timedelta(seconds=0.05))
+    if books.transfer == "locked":
+        raise ToolRefused("the API key is revoked")
+    return Failed(reason="the account is closed") if call.undo_reference == books.refunds[0] else None
+
+
+@compensable(undo=_refund_or_poll, undo_by="key")
+async def polled_transfer(call: StepContext, response: str, idempotency_key: str) -> Paid:
+    """Its first refund fails."""
+    assert idempotency_key
+    BOOKS[call.saga_id].transfer = response
+    return Paid(receipt=7)
+
+
+SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer, polled_transfer)
 ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
 MAIL = PlannedStep(tool="mail_now", args={"what": "hello"})
 PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
@@ -249,3 +278,34 @@ async def test_operators_hear_of_a_queued_completion_that_is_rejected(
     assert "not a result of blind_transfer" in caplog.text
     assert f"A completion for saga {order.handle.id} was rejected" in caplog.text
     await order.handle.cancel()
+
+
+RETRY = ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace")
+
+
+async def refund_needs_attention(env: SagaEnv, response: str) -> Order:
+    transfer = PlannedStep(tool="polled_transfer", args={"response": response})
+    order = Order(env, await env.start_plan(ROOM, transfer, CAR))
+    await order.handle.result()
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+    return order
+
+
+async def test_a_retry_sends_a_new_refund_if_a_poll_has_found_that_the_first_failed(saga_env: SagaEnv) -> None:
+    order = await refund_needs_attention(saga_env, "")
+
+    await decide(saga_env.client, order.handle.id, RETRY)
+
+    assert len(order.books.refunds) == 2
+    await order.reaches(SagaState.COMPENSATED)
+    first, second = order.books.refunds
+    assert await order.report(first, status="failed") == "ignored", "a late webhook must not get a third refund sent"
+    assert await order.report(second, status="failed") == "reopened"
+
+
+async def test_a_retry_sends_no_new_refund_if_only_the_poll_was_refused(saga_env: SagaEnv) -> None:
+    order = await refund_needs_attention(saga_env, "locked")
+
+    await decide(saga_env.client, order.handle.id, RETRY)
+
+    assert len(order.books.refunds) == 1
