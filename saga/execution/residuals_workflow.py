@@ -39,6 +39,7 @@ from countermand.saga.history.temporal_queries import publish_state
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
+    Residual,
     ResidualStatus,
     RollbackCause,
     SagaReport,
@@ -143,6 +144,9 @@ class ResidualsInput(FrozenModel):
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     final_state: SagaState | None = Field(
         default=None, description="The saga's state once all are resolved; by default that of a finished rollback."
+    )
+    left: tuple[Residual, ...] = Field(
+        default=(), description="What the saga has left for good before these steps were reopened. It is only listed."
     )
     options: SagaOptions = SagaOptions()
 
@@ -564,11 +568,17 @@ class ResidualsWorkflow:
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
-            residuals=() if self._accepted else residuals_of(self._steps),
+            residuals=() if self._accepted else self._residuals(),
             pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
+
+    def _residuals(self) -> tuple[Residual, ...]:
+        """All that the saga has left. A step that was reopened replaces its earlier residual."""
+        own = {step.no for step in self._steps}
+        earlier = [residual for residual in self._start.left if residual.step_no not in own]
+        return (*earlier, *residuals_of(self._steps))
 
     def _state(self) -> SagaState:
         """The saga's state, as its steps and the operators' decisions make it now."""

@@ -55,22 +55,21 @@ async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pend
 
 
 def _refund_or_poll(call: Call) -> Pending | Failed | None:
-    """Pays once for each key. ``transfer`` is the bank's response to a poll."""
+    """Pays once for each key. The call's ``response`` says how the bank responds to a poll."""
     books = BOOKS[call.step.saga_id]
     if call.undo_reference is None:
         if call.undo_key not in books.refunds:
             books.refunds.append(call.undo_key)
         return Pending(reference=call.undo_key, deadline=timedelta(days=1), poll_after=timedelta(seconds=0.05))
-    if books.transfer == "locked":
+    if call.args["response"] == "locked":
         raise ToolRefused("the API key is revoked")
     return Failed(reason="the account is closed") if call.undo_reference == books.refunds[0] else None
 
 
 @compensable(undo=_refund_or_poll, undo_by="key")
-async def polled_transfer(call: StepContext, response: str, idempotency_key: str) -> Paid:
+async def polled_transfer(response: str, idempotency_key: str) -> Paid:
     """Its first refund fails."""
-    assert idempotency_key
-    BOOKS[call.saga_id].transfer = response
+    del response, idempotency_key
     return Paid(receipt=7)
 
 
@@ -309,3 +308,25 @@ async def test_a_retry_sends_no_new_refund_if_only_the_poll_was_refused(saga_env
     await decide(saga_env.client, order.handle.id, RETRY)
 
     assert len(order.books.refunds) == 1
+
+
+async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_another(saga_env: SagaEnv) -> None:
+    stuck = PlannedStep(tool="polled_transfer", args={"response": "locked"})
+    paid = PlannedStep(tool="blind_transfer", args={})
+    order = Order(saga_env, await saga_env.start_plan(stuck, paid, CAR))
+    key = (await order.awaited()).key
+    await order.report(key, **PAID)
+    await order.handle.result()
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+    give_up = ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="grace", reason="it may stay")
+    await decide(saga_env.client, order.handle.id, give_up)
+    residuals = saga_env.client.get_workflow_handle(f"residuals/{order.handle.id}")
+    await residuals.result()
+
+    async def listed() -> list[int]:
+        return [residual.step_no for residual in (await read_saga(saga_env.client, order.handle.id)).residuals]
+
+    assert await order.report(undo_key_of(key), status="failed") == "reopened"
+    assert await listed() == [1, 2]
+    await decide(saga_env.client, order.handle.id, RETRY)
+    assert await listed() == [1]
