@@ -28,7 +28,7 @@ from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, S
 from countermand.saga.model.types import CallOutcome, FrozenModel
 from countermand.saga.recovery.saga_reader import detail_of
 
-_FAILURES = {*TurnOutcome} - {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.REVOKED}
+_FAILURES = {*TurnOutcome} - {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED, TurnOutcome.REVOKED}
 
 
 class BatchLineResult(FrozenModel):

@@ -135,6 +135,7 @@ class TurnResult(FrozenModel):
         session_state: What the policy remembers for the next turn.
         thread: The checkpoint that the next turn continues from, with the graph's output.
         no_effect: Whether it committed without a lasting effect.
+        undeclared: For a line of a batch, whether it has called an undeclared tool.
         amounts: For a line of a batch, the money in its steps' results, by step number and field.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
@@ -149,6 +150,7 @@ class TurnResult(FrozenModel):
     session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
     thread: InThread = ThreadState()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
+    undeclared: bool = Field(default=False, exclude_if=not_)
     amounts: dict[int, dict[str, Money]] = Field(default={}, exclude_if=not_)
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)
@@ -156,6 +158,8 @@ class TurnResult(FrozenModel):
     @property
     def ending(self) -> TurnOutcome:
         """How the turn ended."""
+        if self.no_effect and self.undeclared:
+            return TurnOutcome.UNDECLARED
         return TurnOutcome.OPEN if self.open_until else turn_outcome_of(self.saga.state, no_effect=self.no_effect)
 
     @property

@@ -12,6 +12,8 @@ class TurnOutcome(StrEnum):
         COMMITTED: It committed, and its effects remain.
         KEPT: It failed, and its finished calls stay in effect, as its graph's ``rollback`` says.
         NO_EFFECT: It committed without a lasting effect, as when it only answers a question.
+        UNDECLARED: As ``NO_EFFECT``, but it has called undeclared tools, which may have had effects. Only a line of a
+            batch has this outcome.
         COMPENSATING: Its rollback is still under way.
         COMPENSATED: It was rolled back, and every effect is known to be gone.
         NEEDS_ATTENTION: Effects may remain, and an operator has to decide.
@@ -23,6 +25,7 @@ class TurnOutcome(StrEnum):
     COMMITTED = "committed"
     KEPT = "kept"
     NO_EFFECT = "no_effect"
+    UNDECLARED = "undeclared"
     COMPENSATING = "compensating"
     COMPENSATED = "compensated"
     NEEDS_ATTENTION = "needs_attention"
@@ -32,13 +35,17 @@ class TurnOutcome(StrEnum):
 
     @property
     def executed(self) -> bool:
-        """Whether effects of the turn may remain, in which case it must not run again."""
-        return self not in {TurnOutcome.NO_EFFECT, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}
+        """Whether declared effects of the turn may remain, in which case it must not run again."""
+        return self not in {TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}
 
     @property
     def saga_state(self) -> SagaState:
         """The state of a saga with this outcome."""
-        renamed = {TurnOutcome.NO_EFFECT: SagaState.COMMITTED, TurnOutcome.REVOKED: SagaState.COMPENSATED}
+        renamed = {
+            TurnOutcome.NO_EFFECT: SagaState.COMMITTED,
+            TurnOutcome.UNDECLARED: SagaState.COMMITTED,
+            TurnOutcome.REVOKED: SagaState.COMPENSATED,
+        }
         return renamed.get(self) or SagaState(self)
 
 

@@ -72,6 +72,7 @@ from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
     RISK,
+    UNDECLARED,
     ApplicationSagaInput,
     ClientRequest,
     EndRequest,
@@ -538,6 +539,7 @@ class GraphTurn(ApplicationSaga):
             session_state=session_state,
             thread=thread,
             no_effect=is_committed and not any(step.may_be_in_effect for step in self._saga.steps),
+            undeclared=not turn.session and bool(self._client_state.get(UNDECLARED)),
             amounts={} if turn.session else amounts_by_step(map(SagaStep.recorded, self._saga.steps)),
             open_until=open_until,
             messages=messages,

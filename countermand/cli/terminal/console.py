@@ -58,6 +58,7 @@ _CODES = {
     "committed": COMMITTED,
     "kept": KEPT,
     "no_effect": NO_EFFECT,
+    "undeclared": NO_EFFECT,
     "compensating": COMPENSATING,
     "compensated": COMPENSATED,
     "revoked": COMPENSATED,

@@ -30,6 +30,7 @@ _COLOURS = {
     TurnOutcome.COMMITTED: "#2a7f4f",
     TurnOutcome.KEPT: "#8a6d3b",
     TurnOutcome.NO_EFFECT: "#6b6b9a",
+    TurnOutcome.UNDECLARED: "#4f7f7f",
     TurnOutcome.COMPENSATING: "#c2571a",
     TurnOutcome.COMPENSATED: "#b7791f",
     TurnOutcome.REVOKED: "#5f7d95",
@@ -83,6 +84,7 @@ _STATE_LABELS = (
     _StateLabel(TurnOutcome.COMMITTED, "committed", "green"),
     _StateLabel(TurnOutcome.KEPT, "failed and kept", "yellow"),
     _StateLabel(TurnOutcome.NO_EFFECT, "no effect", "yellow"),
+    _StateLabel(TurnOutcome.UNDECLARED, "with only undeclared tools", "yellow"),
     _StateLabel(TurnOutcome.COMPENSATED, "compensated", "yellow"),
     _StateLabel(TurnOutcome.REVOKED, "revoked", "yellow"),
     _StateLabel(TurnOutcome.PARTLY_COMPENSATED, "partly undone", "yellow"),
@@ -431,7 +433,7 @@ def next_steps(now: BatchStatus, settings: BatchSettings) -> list[str]:
     steps: list[str] = []
     if any(wait.is_approval for wait in now.waits.values()):
         steps.append(f"To review the approvals: countermand approvals list --batch {now.id}")
-    if now.states.get(TurnOutcome.NO_EFFECT):
+    if now.states.keys() & {TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED}:
         steps.append(f"To see the agent's answers: countermand batch report {now.id}")
     if now.paused:
         steps.append(f"To continue: {resume}")

@@ -8,7 +8,7 @@ import { revokeButton } from "./revocations.js";
 import { upload } from "./upload.js";
 import { STATES, badge, count, moment, title } from "./words.js";
 
-const ORDER = ["committed", "kept", "no_effect", "compensating", "compensated", "revoked", "partly_compensated", "needs_attention"];
+const ORDER = ["committed", "kept", "no_effect", "undeclared", "compensating", "compensated", "revoked", "partly_compensated", "needs_attention"];
 
 export const batches = {
   title: () => "Batches",

@@ -8,6 +8,7 @@ export const STATES = {
   committed: ["Committed", "good", "check"],
   kept: ["Failed, kept", "undo", "alert"],
   no_effect: ["Nothing changed", "calm", "check"],
+  undeclared: ["Only undeclared tools", "calm", "alert"],
   compensated: ["Rolled back", "undo", "back"],
   revoked: ["Revoked", "calm", "back"],
   partly_compensated: ["Partly undone", "calm", "back"],
@@ -19,7 +20,7 @@ const OF_TURNS = { kept_open: ["Not final yet", "do", "arrow"] };
 /** A saga's state, where "committed" means that it had an effect. */
 export function stateOf(saga) {
   if (saga.state === "open" && saga.ending === "open") return "kept_open";
-  return saga.state === "committed" && saga.ending === "no_effect" ? "no_effect" : saga.state;
+  return saga.state === "committed" && ["no_effect", "undeclared"].includes(saga.ending) ? saga.ending : saga.state;
 }
 
 /** A saga's state as a small label. */

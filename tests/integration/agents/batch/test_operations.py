@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import Runtime
 
@@ -233,3 +234,25 @@ def test_a_key_is_refused_for_another_graph(sagas: Countermand, desk: Desk) -> N
     with pytest.raises(IdempotencyError):
         sagas.run_batch(["order 1"], graph=sagas.serve(chain(ship), name="ship"), idempotency_key=key)
     assert desk.made == ["bill"]
+
+
+@pytest.mark.parametrize(("reads", "ending", "calls"), [([], "undeclared", 1), (["contact"], "no_effect", 2)])
+def test_a_retry_repeats_an_undeclared_tool_only_if_it_is_a_read(
+    sagas: Countermand, reads: list[str], ending: str, calls: int
+) -> None:
+    contacted: list[str] = []
+
+    @tool
+    def contact(name: str) -> None:
+        """Contact a customer."""
+        contacted.append(name)
+
+    def node(_state: MessagesState) -> None:
+        contact.invoke({"name": "ada"})
+
+    key = uuid.uuid4().hex
+    graph = sagas.serve(sagas.wrap(chain(node), reads=reads), name=key)
+    sagas.run_batch(["go"], graph=graph, idempotency_key=key)
+    (line,) = sagas.run_batch(["go"], graph=graph, idempotency_key=key, retry_failed=True)
+
+    assert (len(contacted), line.ending) == (calls, ending)
