@@ -17,15 +17,18 @@ from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.size_limits import same_call, slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
-from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import CallOutcome
+from countermand.saga.model.types import CallOutcome, StepContext
 from countermand.saga.model.workflow_helpers import recorded_flag
 
 
@@ -103,6 +106,21 @@ def _with_undo_begun(step: RecordedStep) -> RecordedStep:
     if step.compensation is not CompensationStatus.NONE:
         return step
     return step.model_copy(update={"compensation": CompensationStatus.PENDING})
+
+
+async def check_not_given_up(call: StepContext) -> None:
+    """Raise ``ToolRefused`` if the running undo belongs to a reset run, and an operator has given its step up.
+
+    The undo's activity has to check this, because a reset may go back to a point at which it was scheduled already.
+    """
+    info = activity.info()
+    is_reset_run = info.workflow_id == call.saga_id and execution_of(info.workflow_run_id or "") != call.execution
+    if not is_reset_run:
+        return
+    residuals = activity.client().get_workflow_handle(f"{RESIDUALS}{call.saga_id}")
+    report = await if_found(residuals.query(ResidualsWorkflow.report))
+    if report is not None and report.has_given_up(call):
+        raise ToolRefused("an operator gave it up before the workflow was reset: decide it again")
 
 
 @activity.defn(name="newest_run")

@@ -48,7 +48,15 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import ID_PATTERN, CallOutcome, FrozenModel, ProbeAnswer, SagaOptions, Text
+from countermand.saga.model.types import (
+    ID_PATTERN,
+    CallOutcome,
+    FrozenModel,
+    ProbeAnswer,
+    SagaOptions,
+    StepContext,
+    Text,
+)
 from countermand.saga.model.workflow_helpers import signal_workflow, uninterrupted, wait_until
 from countermand.saga.notifications import Notification, notify, this_hour
 
@@ -156,6 +164,12 @@ class ResidualsReport(FrozenModel):
 
     saga: SagaReport
     decisions: tuple[ResidualDecisionResult, ...] = ()
+
+    def has_given_up(self, call: StepContext) -> bool:
+        """Whether an operator has given up a call, and it still remains."""
+        given_up = {past.decision.step_no for past in self.decisions if past.decision.choice is ResidualAction.GIVE_UP}
+        # A saga that had the same id before has other keys.
+        return call.step_no in given_up and call.step_key in {residual.key for residual in self.saga.residuals}
 
     def result_if_resolved(self, decision: ResidualDecision) -> ResidualDecisionResult:
         """The result of a decision about a step that is already resolved: the decision that resolved it, if any."""

@@ -19,6 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
+from countermand.saga.execution.resets import check_not_given_up
 from countermand.saga.execution.results import (
     log_for_saga,
     recorded_args,
@@ -157,6 +158,7 @@ async def _undo_step(
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await _check_not_restored(step.call)
+        await check_not_given_up(step.call)
         loaded = await _load_call(step, tool)
         if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")

@@ -18,6 +18,7 @@ from temporalio.client import (
 from typing_extensions import override
 
 from countermand import SagaReport, SagaState, ToolRefused
+from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaOptions
 from countermand.saga.history.runs import all_steps
@@ -31,7 +32,7 @@ from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments
-from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN
+from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, ROUTE, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
 from tests.support.sagas.scripted_saga import ScriptedSaga
@@ -181,3 +182,21 @@ async def test_a_reset_run_is_not_undone_although_its_id_is_reused_and_its_succe
     config["interceptors"] = [NothingListed()]
 
     assert not await recover_superseded(Client(**config), was_reset, SagaOptions())
+
+
+@pytest.mark.parametrize("back", [3, 6])
+async def test_a_reset_does_not_undo_a_step_that_an_operator_has_given_up(saga_env: DemoEnv, back: int) -> None:
+    client = saga_env.client
+    await saga_env.world.fault("payments.capture", "decline")
+    await saga_env.world.fault("dns.unregister", "decline")
+    report = await saga_env.run_plan(*ORDER_PLAN)
+    give_up = ResidualDecision(step_no=ROUTE, choice=ResidualAction.GIVE_UP, by="grace", reason="the zone was sold")
+    await decide(client, report.id, give_up)
+    await saga_env.world.clear_faults()
+
+    points, run_id = await reset_points(client, report.id)
+    new_run = await reset(client, report.id, run_id, points[-1 - back])
+    await client.get_workflow_handle(report.id, run_id=new_run).result()
+
+    assert "route" in await active_kinds(saga_env)
+    assert ROUTE in [residual.step_no for residual in (await read_saga(client, report.id)).residuals]
