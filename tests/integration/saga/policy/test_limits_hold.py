@@ -229,10 +229,15 @@ async def test_a_purchase_that_is_given_up_keeps_its_share_without_another_decis
         purchase = compensable(undo=lambda _: False, price=one_euro, alternatives=[])(buy)
     options: Any = {"policy": PER_DAY, "principal": new_tenant()}
     async with Countermand(purchase, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
-        with suppress(SagaRolledBack):
-            async with shop.transaction(**options) as stopped:
+
+        async def buy_and_fail() -> None:
+            async with shop.transaction(**options):
                 await purchase("lamp")
                 raise LookupError
+
+        with pytest.raises(SagaRolledBack) as failure:
+            await buy_and_fail()
+        stopped = failure.value.report
         give_up = ResidualDecision(step_no=2, choice=ResidualAction.GIVE_UP, by="grace", reason="it has shipped")
         await decide(await shop.client(), stopped.id, give_up)
         with suppress(SagaRolledBack):
@@ -261,7 +266,7 @@ async def test_two_equal_once_per_calls_of_one_message_count_once(
     policy = Policy(limits=Limits.model_validate({scope: Limit(count=2)}))
     graph = create_agent(Scripted(script=["buy:lamp buy:lamp buy:pen"]), [purchase])
     async with Countermand(purchase, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
-        state = await shop.wrap(graph, policy=policy, principal=new_tenant(), on_rollback="return").ainvoke(GO)
+        state: Any = await shop.wrap(graph, policy=policy, principal=new_tenant(), on_rollback="return").ainvoke(GO)
 
     assert (sorted(bought), state.report.state) == (["lamp", "pen"], SagaState.COMMITTED)
     assert [message.status for message in state["messages"] if message.type == "tool"] == 3 * ["success"]
