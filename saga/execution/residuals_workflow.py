@@ -36,10 +36,10 @@ from countermand.saga.execution.undo import (
 )
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import publish_state
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
+    Residual,
     ResidualStatus,
     RollbackCause,
     SagaReport,
@@ -48,7 +48,15 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import ID_PATTERN, CallOutcome, FrozenModel, ProbeAnswer, SagaOptions, Text
+from countermand.saga.model.types import (
+    ID_PATTERN,
+    CallOutcome,
+    FrozenModel,
+    ProbeAnswer,
+    SagaOptions,
+    StepContext,
+    Text,
+)
 from countermand.saga.model.workflow_helpers import signal_workflow, uninterrupted, wait_until
 from countermand.saga.notifications import Notification, notify, this_hour
 
@@ -145,6 +153,9 @@ class ResidualsInput(FrozenModel):
     final_state: SagaState | None = Field(
         default=None, description="The saga's state once all are resolved; by default that of a finished rollback."
     )
+    left: tuple[Residual, ...] = Field(
+        default=(), description="What the saga has left for good before these steps were reopened. It is only listed."
+    )
     options: SagaOptions = SagaOptions()
 
 
@@ -153,6 +164,12 @@ class ResidualsReport(FrozenModel):
 
     saga: SagaReport
     decisions: tuple[ResidualDecisionResult, ...] = ()
+
+    def has_given_up(self, call: StepContext) -> bool:
+        """Whether an operator has given up a call, and it still remains."""
+        given_up = {past.decision.step_no for past in self.decisions if past.decision.choice is ResidualAction.GIVE_UP}
+        # A saga that had the same id before has other keys.
+        return call.step_no in given_up and call.step_key in {residual.key for residual in self.saga.residuals}
 
     def result_if_resolved(self, decision: ResidualDecision) -> ResidualDecisionResult:
         """The result of a decision about a step that is already resolved: the decision that resolved it, if any."""
@@ -414,6 +431,10 @@ class ResidualsWorkflow:
         if not step.needs_operator:
             # Its retries or rechecks end here, so reports must not show them as under way.
             step.undo.give_up()
+        for reservation in self._unresolved():
+            if reservation.covers(step):
+                # The money is spent, so there is nothing to release.
+                reservation.undo.succeed(effective=False, evidence="returned")
 
         # The earlier undos keep waiting: what stays may depend on their steps, as a credit does on its debit.
         blocked = [str(other.no) for other in waiting_undos(self._steps) if other.no < step.no or step.undo.holds_saga]
@@ -449,7 +470,7 @@ class ResidualsWorkflow:
         if any(step.undo.holds_saga for step in self._held):
             done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
             is_any_in_doubt = any(step not in done for step in self._unresolved())
-            calls = [step for step in done if step.tool.name != RESERVE_LIMIT]
+            calls = [step for step in done if not step.is_reservation]
             is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in calls)
             return not (is_any_in_doubt or is_any_undone or self._given_up)
         return self._ledger.pivoted and all(
@@ -561,11 +582,17 @@ class ResidualsWorkflow:
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
-            residuals=() if self._accepted else residuals_of(self._steps),
+            residuals=() if self._accepted else self._residuals(),
             pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
+
+    def _residuals(self) -> tuple[Residual, ...]:
+        """All that the saga has left. A step that was reopened replaces its earlier residual."""
+        own = {step.no for step in self._steps}
+        earlier = [residual for residual in self._start.left if residual.step_no not in own]
+        return (*earlier, *residuals_of(self._steps))
 
     def _state(self) -> SagaState:
         """The saga's state, as its steps and the operators' decisions make it now."""

@@ -33,7 +33,7 @@ from countermand.saga.execution.step_state import (
 )
 from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import DEFAULT_RULES, InnerCallRules, StepOutput
+from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
@@ -176,6 +176,15 @@ class SagaStep:
     def irreversible(self) -> bool:
         """Whether the step can't be undone. A call that ``once_per`` does not repeat has no effect to undo."""
         return self.tool.effect is EffectKind.IRREVERSIBLE and not self.once_per.is_duplicate
+
+    @property
+    def is_reservation(self) -> bool:
+        """Whether the step only counts other steps against a daily limit."""
+        return self.tool.name == RESERVE_LIMIT
+
+    def covers(self, purchase: "SagaStep") -> bool:
+        """Whether the step is the reservation of a purchase. After a reset, its number alone would not show that."""
+        return self.is_reservation and purchase.call.reservation == self.no
 
     @property
     def was_done_before(self) -> bool:
@@ -363,6 +372,10 @@ class SagaStep:
         self.call = call
         self.client_options = options
 
+    def link_to_reservation(self, reservation: "SagaStep") -> None:
+        """Name the call's reservation in the activity's input, so that every workflow that undoes it knows that."""
+        self.call = self.call.model_copy(update={"reservation": reservation.no})
+
     def record_approval(self, answer: str) -> None:
         """Add an approval to the activity's input, from which a recovery rebuilds the audit entries."""
         self.call = self.call.model_copy(update={"rule": f"{self.call.rule}.{answer}"})
@@ -459,6 +472,15 @@ class SagaStep:
     def refuse(self, reason: str) -> None:
         """Record that the call was not made."""
         self.fail(CallOutcome.REFUSED, CauseKind.REFUSED, reason)
+
+    def record_pending_failure(self, reason: str) -> None:
+        """Record that the provider says that a pending call has failed, without an effect."""
+        self.refuse(reason)
+        self.forward.discard_result()
+        if self.tool.undoes_by_key and self.tool.undo is not None:
+            # "Unknown" makes the undo run. An undo by key can't hit another party's effect, and it closes what the user
+            # could still try again, such as a declined payment.
+            self.forward.revise_outcome(CallOutcome.UNKNOWN)
 
     def value(self) -> BaseModel:
         """The result of a step that is done."""

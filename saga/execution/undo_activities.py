@@ -19,6 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
+from countermand.saga.execution.resets import check_not_given_up
 from countermand.saga.execution.results import (
     log_for_saga,
     recorded_args,
@@ -55,11 +56,12 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.pending import StillPending
+from countermand.saga.model.pending import RequestFailed, StillPending
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serialization import (
     well_formed,
 )
+from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     JsonObject,
@@ -156,6 +158,7 @@ async def _undo_step(
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await _check_not_restored(step.call)
+        await check_not_given_up(step.call)
         loaded = await _load_call(step, tool)
         if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
@@ -169,6 +172,8 @@ async def _undo_step(
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
         except ToolRefused as refusal:
+            if isinstance(refusal, RequestFailed) and loaded.call.undo_reference is not None:
+                return UndoOutput(effective=False, failure=truncated(well_formed(str(refusal))))
             # The order may have shipped since the question. Its saga then stops, and releases its locks.
             if must_ask:
                 await _raise_objection(tool, loaded, refusal)

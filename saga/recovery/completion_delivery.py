@@ -7,6 +7,7 @@ the report whatever happens next. What the delivery does depends on the step:
 - The step waits for the report: it gets it (``applied``).
 - The step is busy, or no worker runs: the delivery is retried (``queued``).
 - The step has ended, and the report changes nothing (``ignored``).
+- The transfer was done, and has failed after all: an open saga fails (``applied``). Otherwise the report is rejected.
 - The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
 
 A step's ``compensation`` is the state of its undo. Its ``call.reference`` is the provider's id for the call, and is set
@@ -54,8 +55,8 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions, StepContext
 from countermand.saga.pipeline.attempts import LateResult
-from countermand.saga.recovery.residuals_client import hold
-from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga
+from countermand.saga.recovery.residuals_client import awaits_decision, hold
+from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga, read_saga
 
 DeliveryStatus = Literal["applied", "queued", "ignored", "reopened"]
 
@@ -83,11 +84,12 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
         signer: Signs the completion, for a saga with ``SagaOptions.approver``.
 
     Returns:
-        ``applied``: the step waited for it. ``queued``: it is stored until the step, or a worker, is ready.
+        ``applied``: its saga has taken it. ``queued``: it is stored until the step, or a worker, is ready.
         ``ignored``: the step had ended before. ``reopened``: it contradicts a rollback, which now continues.
 
     Raises:
-        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
+        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong. Or the
+            call is reported as failed, too late for a saga that has counted it as done.
         TemporalUnreachable: It is not known yet whether the step exists. Send the completion again.
     """
     saga, step = await _find_step(client, completion)
@@ -173,9 +175,15 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
     completion = delivery.completion
     # The step is read again, because it may have ended while the completion was offered.
     saga, step = await _find_step(client, completion)
-    # The saga knew that the call was done, and so has kept or undone it. A read has no effect to correct.
-    call_needs_no_correction = step.outcome is CallOutcome.DONE or tool.effect is EffectKind.READ
-    if call_needs_no_correction and not completion.undo:
+    if tool.effect is EffectKind.READ:
+        return "ignored"
+    if step.outcome is CallOutcome.DONE and not completion.undo:
+        if completion.failure:
+            raise InvalidCompletion(
+                f"step {step.no} of {saga.id} was done, and its saga has acted on that: check the call at its "
+                "provider, and revoke the saga if it has committed"
+            )
+        # The saga knew that the call was done, and so has kept or undone it.
         return "ignored"
     # The saga's workflow was terminated, and its recovery has not begun. That may yet undo the step.
     awaits_recovery = saga.state in UNFINISHED and saga.residuals is None
@@ -277,7 +285,8 @@ def _part_undone_with(key: str, step: RecordedStep) -> int | None:
 
 def _after_undo(saga: RecordedSaga, step: RecordedStep, completion: StepCompletion) -> RecordedStep | None:
     """Return what is in effect again, if a done undo (a refund, say) is reported failed; else None."""
-    if not completion.failure:
+    # If a poll has found the failure first, an operator may have had another refund sent since.
+    if not completion.failure or completion.key in step.failed_undo_keys:
         return None
     part = _part_undone_with(completion.key, step)
     if part is not None:
@@ -401,10 +410,13 @@ def _extra_step(
 
 async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
     """Hand a corrected step of a saga that has ended to its residuals workflow, starting that if necessary."""
+    # A workflow that is still at work keeps its own list. A new one has to be told what operators have given up.
+    left = () if await awaits_decision(client, saga.id) else (await read_saga(client, saga.id)).residuals
     residuals = ResidualsInput(
         saga_id=saga.id,
         cause=RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
         steps=(step,),
+        left=left,
         # Once the step is resolved, the saga returns to the state that it has now.
         final_state=saga.residuals or saga.state,
         # A saga without a state has published no search attributes, so its server may lack them.

@@ -59,6 +59,7 @@ _CODES = {
     "committed": COMMITTED,
     "kept": KEPT,
     "no_effect": NO_EFFECT,
+    "undeclared": NO_EFFECT,
     "compensating": COMPENSATING,
     "compensated": COMPENSATED,
     "revoked": COMPENSATED,

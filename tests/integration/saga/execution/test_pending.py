@@ -11,12 +11,21 @@ from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Pending, SagaReport, SagaState, StepContext, Toolset, compensable
-from countermand.operations import InvalidCompletion, StepCompletion, complete, revoke, settled
+from countermand import Call, Failed, Pending, SagaReport, SagaState, StepContext, ToolRefused, Toolset, compensable
+from countermand.operations import (
+    InvalidCompletion,
+    ResidualAction,
+    ResidualDecision,
+    StepCompletion,
+    complete,
+    decide,
+    revoke,
+    settled,
+)
 from countermand.saga import CauseKind
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.reports import PendingStep, can_go_forward
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
@@ -45,8 +54,28 @@ async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pend
     return Pending(reference="tr_1", deadline=deadline)
 
 
-SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer)
+def _refund_or_poll(call: Call) -> Pending | Failed | None:
+    """Pays once for each key. The call's ``response`` says how the bank responds to a poll."""
+    books = BOOKS[call.step.saga_id]
+    if call.undo_reference is None:
+        if call.undo_key not in books.refunds:
+            books.refunds.append(call.undo_key)
+        return Pending(reference=call.undo_key, deadline=timedelta(days=1), poll_after=timedelta(seconds=0.05))
+    if call.args["response"] == "locked":
+        raise ToolRefused("the API key is revoked")
+    return Failed(reason="the account is closed") if call.undo_reference == books.refunds[0] else None
+
+
+@compensable(undo=_refund_or_poll, undo_by="key")
+async def polled_transfer(response: str, idempotency_key: str) -> Paid:
+    """Its first refund fails."""
+    del response, idempotency_key
+    return Paid(receipt=7)
+
+
+SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer, polled_transfer)
 ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
+MAIL = PlannedStep(tool="mail_now", args={"what": "hello"})
 PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
 
 
@@ -109,8 +138,9 @@ async def test_only_the_first_valid_completion_counts_and_a_revoke_gets_its_resu
             await order.report(**news)
 
     assert await asyncio.gather(order.report(key, **PAID), order.report(key, **PAID)) == ["applied"] * 2
-    assert await order.report(key, status="failed") == "ignored"
     assert (await order.handle.result()).state is SagaState.COMMITTED
+    with pytest.raises(InvalidCompletion, match="was done"):
+        await order.report(key, status="failed")
     await revoke(saga_env.client, order.handle.id, by="test", actor="user", reason="returned")
     assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
 
@@ -220,3 +250,92 @@ async def test_a_declined_result_is_rejected_during_the_rollback_too(saga_env: S
     # The undo would get this result, and pay back what was never paid.
     with pytest.raises(InvalidCompletion, match="report the call as failed"):
         await order.report(rolled_back.steps[1].key, status="done", result={"receipt": 0})
+
+
+@pytest.mark.parametrize(
+    ("before", "state", "refunds"),
+    [(ROOM, SagaState.COMPENSATED, ["receipt 8"]), (MAIL, SagaState.NEEDS_ATTENTION, [])],
+)
+async def test_a_saga_does_not_commit_on_a_call_that_was_done_and_then_failed(
+    saga_env: SagaEnv, before: PlannedStep, state: SagaState, refunds: list[str]
+) -> None:
+    transfer = PlannedStep(tool="blind_transfer", args={})
+    order = Order(saga_env, await saga_env.start_plan(before, transfer, transfer))
+    first = (await order.awaited()).key
+    await order.report(first, **PAID)
+    second = (await order.awaited()).key
+
+    await order.report(first, status="failed", reason="the transfer was returned")
+    await order.report(second, status="done", result={"receipt": 8})
+    report = await order.handle.result()
+
+    assert (report.state, order.books.booked, order.books.refunds) == (state, [], refunds)
+    assert not can_go_forward(report)
+
+
+async def test_operators_hear_of_a_queued_completion_that_is_rejected(
+    saga_env: SagaEnv, caplog: pytest.LogCaptureFixture
+) -> None:
+    order = await Order.start(saga_env, "blind_transfer")
+    key = (await order.awaited()).key
+
+    # The delivery is the same whether or not its sender still waits for it.
+    with pytest.raises(InvalidCompletion):
+        await order.report(key, status="done", result={"receipt": "seven"})
+
+    assert "not a result of blind_transfer" in caplog.text
+    assert f"A completion for saga {order.handle.id} was rejected" in caplog.text
+    await order.handle.cancel()
+
+
+RETRY = ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace")
+
+
+async def refund_needs_attention(env: SagaEnv, response: str) -> Order:
+    transfer = PlannedStep(tool="polled_transfer", args={"response": response})
+    order = Order(env, await env.start_plan(ROOM, transfer, CAR))
+    await order.handle.result()
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+    return order
+
+
+async def test_a_retry_sends_a_new_refund_if_a_poll_has_found_that_the_first_failed(saga_env: SagaEnv) -> None:
+    order = await refund_needs_attention(saga_env, "")
+
+    await decide(saga_env.client, order.handle.id, RETRY)
+
+    assert len(order.books.refunds) == 2
+    await order.reaches(SagaState.COMPENSATED)
+    first, second = order.books.refunds
+    assert await order.report(first, status="failed") == "ignored", "a late webhook must not get a third refund sent"
+    assert await order.report(second, status="failed") == "reopened"
+
+
+async def test_a_retry_sends_no_new_refund_if_only_the_poll_was_refused(saga_env: SagaEnv) -> None:
+    order = await refund_needs_attention(saga_env, "locked")
+
+    await decide(saga_env.client, order.handle.id, RETRY)
+
+    assert len(order.books.refunds) == 1
+
+
+async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_another(saga_env: SagaEnv) -> None:
+    stuck = PlannedStep(tool="polled_transfer", args={"response": "locked"})
+    paid = PlannedStep(tool="blind_transfer", args={})
+    order = Order(saga_env, await saga_env.start_plan(stuck, paid, CAR))
+    key = (await order.awaited()).key
+    await order.report(key, **PAID)
+    await order.handle.result()
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+    give_up = ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="grace", reason="it may stay")
+    await decide(saga_env.client, order.handle.id, give_up)
+    residuals = saga_env.client.get_workflow_handle(f"residuals/{order.handle.id}")
+    await residuals.result()
+
+    async def listed() -> list[int]:
+        return [residual.step_no for residual in (await read_saga(saga_env.client, order.handle.id)).residuals]
+
+    assert await order.report(undo_key_of(key), status="failed") == "reopened"
+    assert await listed() == [1, 2]
+    await decide(saga_env.client, order.handle.id, RETRY)
+    assert await listed() == [1]
