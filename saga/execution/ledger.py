@@ -131,12 +131,11 @@ class SagaLedger:
         return SagaFailed(self.failure)
 
     def retract(self, step: SagaStep, completion: StepCompletion) -> None:
-        """Fail the saga, because a call that it has built on has failed after all, as when a transfer is returned."""
+        """Fail the saga, because a call that it has built on is reported as failed, as when a transfer is returned."""
         step.forward.attribute_to(f"operator:{completion.by}")
         step.record_pending_failure(completion.failure)
-        if self.pivoted:
-            # The saga can't be rolled back. With this step in doubt, its run can't be resumed and commit either.
-            step.forward.revise_outcome(CallOutcome.UNKNOWN)
+        # Webhooks can arrive in any order, so neither report proves how the call has ended.
+        step.forward.revise_outcome(CallOutcome.UNKNOWN)
         self.journal.record_revised_outcome(step)
         message = f"{step.tool.name}: it was reported as done, and then as failed: {completion.failure}"
         self.fail(RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=message))

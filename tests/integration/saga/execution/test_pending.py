@@ -252,12 +252,9 @@ async def test_a_declined_result_is_rejected_during_the_rollback_too(saga_env: S
         await order.report(rolled_back.steps[1].key, status="done", result={"receipt": 0})
 
 
-@pytest.mark.parametrize(
-    ("before", "state", "refunds"),
-    [(ROOM, SagaState.COMPENSATED, ["receipt 8"]), (MAIL, SagaState.NEEDS_ATTENTION, [])],
-)
+@pytest.mark.parametrize(("before", "refunds"), [(ROOM, ["receipt 8"]), (MAIL, [])])
 async def test_a_saga_does_not_commit_on_a_call_that_was_done_and_then_failed(
-    saga_env: SagaEnv, before: PlannedStep, state: SagaState, refunds: list[str]
+    saga_env: SagaEnv, before: PlannedStep, refunds: list[str]
 ) -> None:
     transfer = PlannedStep(tool="blind_transfer", args={})
     order = Order(saga_env, await saga_env.start_plan(before, transfer, transfer))
@@ -269,8 +266,24 @@ async def test_a_saga_does_not_commit_on_a_call_that_was_done_and_then_failed(
     await order.report(second, status="done", result={"receipt": 8})
     report = await order.handle.result()
 
-    assert (report.state, order.books.booked, order.books.refunds) == (state, [], refunds)
+    assert (report.state, order.books.booked, order.books.refunds) == (SagaState.NEEDS_ATTENTION, [], refunds)
+    assert [residual.key for residual in report.residuals if residual.status == "in_doubt"] == [first]
     assert not can_go_forward(report)
+
+
+@pytest.mark.parametrize(("truth", "refunds"), [("paid", ["receipt 7"]), ("declined", [])])
+async def test_the_probe_decides_between_two_completions(saga_env: SagaEnv, truth: str, refunds: list[str]) -> None:
+    order = await Order.start(saga_env, "slow_transfer", PlannedStep(tool="blind_transfer", args={}))
+    first = (await order.awaited()).key
+    await order.pay()
+    second = (await order.awaited()).key
+    order.books.transfer = truth
+
+    await order.report(first, status="failed")
+    await order.report(second, status="failed")
+
+    await order.reaches(SagaState.COMPENSATED)
+    assert (order.books.booked, order.books.refunds) == ([], refunds)
 
 
 async def test_operators_hear_of_a_queued_completion_that_is_rejected(
