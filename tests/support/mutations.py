@@ -285,7 +285,7 @@ ALL = {
     ),
     "chat without answer keys": Mutation(
         "tests/integration/programs/test_repaired.py::test_a_late_copy_of_a_keyed_answer_or_message_answers_no_question",
-        (Change("agents/langgraph/threads/answer_keys.py", "return saved is not None and", "return False and"),),
+        (Change("agents/langgraph/threads/answer_keys.py", "if saved is None:", "if True:"),),
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

@@ -6,6 +6,8 @@ A key is stored with the pause that it answers, before the graph runs::
     checkpoint 7                  "yes" with key k1     may retry a run that died, so its saga's call log decides
     checkpoint 12   "Pay Bob?"    "yes" with key k1     a copy: the graph does not run
 
+An answer that has lost against another one is stored too, so that its copy gets the same ``AnswerConflict``.
+
 Each key has a checkpoint namespace of its own, so that answers which arrive together can't overwrite each other.
 """
 
@@ -16,8 +18,10 @@ from countermand.agents.langgraph.threads.saga_markers import new_marker
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread, StartingCheckpoint
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.changed_values import short_digest
+from countermand.saga.model.errors import AnswerConflict
 
-_CHANNEL = "pause"
+_PAUSE = "pause"
+_CONFLICT = "conflict"
 
 
 @dataclass(frozen=True)
@@ -29,23 +33,29 @@ class AnswerKeys:
     input: object
 
     async def has_answered_other_pause(self, key: str, caller: WaitingCaller) -> bool:
-        """Return whether a key was sent for another pause than this run's."""
+        """Return whether a key was sent for another pause than this run's. Raises the conflict that it got, if any."""
         saved = await self.thread.read(self.thread.at(_namespace_of(key)), caller)
+        if saved is None:
+            return False
+        stored = saved.checkpoint["channel_values"]
+        if stored[_CONFLICT]:
+            raise AnswerConflict(stored[_CONFLICT])
         # A run that has died may have removed an interrupt. Only a new one makes this another pause.
-        return saved is not None and not self._pause().issubset(saved.checkpoint["channel_values"][_CHANNEL])
+        return not self._pause().issubset(stored[_PAUSE])
 
-    async def add(self, key: str, caller: WaitingCaller) -> None:
-        """Record that a key answers this run's pause."""
+    async def add(self, key: str, caller: WaitingCaller, *, conflict: str = "") -> None:
+        """Record that a key answers this run's pause. ``conflict`` is an interrupt that had another answer."""
         marker = new_marker()
-        marker["channel_values"] = {_CHANNEL: sorted(self._pause())}
+        marker["channel_values"] = {_PAUSE: sorted(self._pause()), _CONFLICT: conflict}
         # A checkpointer stores only the values that have a version.
-        marker["channel_versions"] = {_CHANNEL: marker["id"]}
+        marker["channel_versions"] = dict.fromkeys(marker["channel_values"], marker["id"])
         await self.thread.put_marker(_namespace_of(key), marker, caller)
 
     def _pause(self) -> set[str]:
         """Identify this run's pause, by its checkpoint and the interrupts that could take an answer without an id."""
         # A chat within one node has all its turns at one checkpoint, and revises its saga ref for each.
-        turn = f"{self.origin.checkpoint_id} {self.origin.revisions}"
+        # An update may skip the node that has asked, so that the next node would get the answer.
+        turn = f"{self.origin.checkpoint_id} {self.origin.revisions} {self.origin.edits}"
         interrupts = () if names_interrupts(self.input) else self.origin.interrupts
         return {turn, *(interrupt.id for interrupt in interrupts)}
 

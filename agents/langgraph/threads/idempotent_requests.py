@@ -34,7 +34,7 @@ from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.idempotency.requests import IdempotentRequest, check_key
-from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.errors import AnswerConflict, CountermandError, ToolError
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.sizes import json_bytes
@@ -91,6 +91,8 @@ class RequestDeduplicator:
         self._thread = thread
         self._start = start
         self._answer_keys: AnswerKeys | None = None
+        # Identifies an answer that has a key of its own, by that key and its content.
+        self._answer_name = ""
 
     async def principal(self, caller: WaitingCaller) -> Principal:
         """Return the principal for whom the run acts."""
@@ -127,6 +129,11 @@ class RequestDeduplicator:
         if self._answer_keys:
             for name in self.resumed_by:
                 await self._answer_keys.add(name, caller)
+
+    async def remember_conflict(self, conflict: AnswerConflict, caller: WaitingCaller) -> None:
+        """Keep a copy of a refused answer from answering a later question. It may still begin a turn, as a message."""
+        if self._answer_keys and self._answer_name:
+            await self._answer_keys.add(self._answer_name, caller, conflict=conflict.interrupt_id)
 
     async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.
@@ -214,6 +221,7 @@ class RequestDeduplicator:
             if not saga_ref.saga.startswith(request.name):
                 self.resumed_by.append(request.name)
                 names.append(request.name)
+                self._answer_name = _name_of_message(request)
 
             # A copy of the message that began a turn must not answer a question within a turn, even before its saga.
             transaction = self._transaction

@@ -58,7 +58,7 @@ from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTrac
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import WaitingCaller
-from countermand.saga.model.errors import CountermandError, NothingToResume
+from countermand.saga.model.errors import AnswerConflict, CountermandError, NothingToResume
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.reports import SagaReport, is_unresolved
 from countermand.saga.model.types import JsonObject
@@ -154,7 +154,11 @@ class SagaResolver:
         """
         transaction = self._transaction
         if origin and self._is_resuming:
-            transaction.request.repeats(await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga))
+            try:
+                transaction.request.repeats(await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga))
+            except AnswerConflict as conflict:
+                await self._deduplicator.remember_conflict(conflict, caller)
+                raise
             self.input = self.claim.input
         await self._deduplicator.remember_answer(caller)
         if transaction.request.original_outcome:

@@ -3,7 +3,7 @@
 """Runs that meet on one thread: competing answers, a takeover, and new input after a pivot."""
 
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -116,6 +116,54 @@ def test_later_answers_get_the_first_outcome_or_a_conflict(
             review.graph.invoke(other, config)
         assert review.graph.invoke(same, config) == first.result()
     assert desk.made == desk.booked == booked
+
+
+KEYED: Any = {"configurable": {**THREAD["configurable"], "idempotency_key": "k1"}}
+
+
+def ask_twice(sagas: Countermand, desk: Desk, after_first_answer: Callable[[], None]) -> Any:
+    """Start a graph that asks two questions, and books the answer to the second."""
+
+    def first(_state: object) -> None:
+        interrupt("Pay Ada?")
+        after_first_answer()
+
+    def second(_state: object) -> None:
+        desk.book(interrupt("Pay Bob?"))
+
+    builder = StateGraph(MessagesState).add_sequence([("first", first), ("second", second)]).add_edge(START, "first")
+    graph = sagas.wrap(builder.compile(InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    return graph
+
+
+def test_the_copy_of_an_answer_that_came_second_answers_nothing(sagas: Countermand, desk: Desk, hold: Hold) -> None:
+    graph = ask_twice(sagas, desk, hold)
+    winner = hold.start(graph, Command(resume="no"))
+    with pytest.raises(AnswerConflict) as conflict:
+        graph.invoke(Command(resume="yes"), KEYED)
+    hold.released.set()
+    winner.result()
+
+    with pytest.raises(AnswerConflict, match=conflict.value.interrupt_id):
+        graph.invoke(Command(resume="yes"), KEYED)
+    graph.invoke(Command(resume="no"), THREAD)
+
+    assert desk.made == ["no"]
+
+
+def test_the_copy_of_an_answer_answers_nothing_after_an_update(sagas: Countermand, desk: Desk) -> None:
+    def fail() -> None:
+        raise ConnectionError
+
+    graph = ask_twice(sagas, desk, fail)
+    with pytest.raises(ConnectionError):
+        graph.invoke(Command(resume="yes"), KEYED)
+    graph.update_state(THREAD, {"messages": ["Ada was paid by hand."]}, as_node="first")
+
+    graph.invoke(Command(resume="yes"), KEYED)
+
+    assert desk.made == []
 
 
 def test_each_breakpoint_takes_one_answer(sagas: Countermand, desk: Desk, hold: Hold) -> None:

@@ -19,7 +19,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
-from countermand import Countermand, CountermandError, IdempotencyError, Policy, SagaRolledBack
+from countermand import AnswerConflict, Countermand, CountermandError, IdempotencyError, Policy, SagaRolledBack
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, asks, chain
 
 
@@ -205,6 +205,22 @@ def test_a_redelivered_message_books_once_in_any_form(
         chat.invoke(first("book:room"), keyed("m2"))
 
     assert desk.booked == ["room", "taxi"]
+
+
+def test_a_message_that_came_second_can_be_sent_again(sagas: Countermand, desk: Desk) -> None:
+    def interject(state: MessagesState) -> None:
+        if state["messages"][-1].text == "book:room":
+            with ThreadPoolExecutor() as pool, pytest.raises(AnswerConflict):
+                pool.submit(chat.invoke, Command(resume="book:boat"), keyed("m3"), durability="sync").result()
+
+    chat = sagas.wrap(with_node(chain(interject, assistant(desk))), on_interrupt="commit")
+    chat.invoke(first("book:taxi"), keyed("m1"))
+    chat.invoke(Command(resume="book:room"), keyed("m2"), durability="sync")
+
+    for _delivery in range(2):
+        chat.invoke(Command(resume="book:boat"), keyed("m3"))
+
+    assert desk.made == ["taxi", "room", "boat"]
 
 
 def test_a_redelivered_message_answers_no_approval(sagas: Countermand, desk: Desk) -> None:
