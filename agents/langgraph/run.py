@@ -460,9 +460,10 @@ class WrappedGraphRun:
                 await check_session_limit(transaction, self._resolver.thread, caller, since=self._resolver.since)
             if check and needs_check(transaction, is_own=self.owns):
                 await check_result(check, output, transaction, caller)
-            # A repeat of a paused run needs its interrupts too, which only the thread has.
-            if self.owns and not self._root.stopped:
-                await self._deduplicator.keep(output, caller)
+            if self.owns:
+                # An entrypoint that has caught its tasks' interrupts returns none of them.
+                interrupts = self._root.interrupts if self._root.stopped else ()
+                await self._deduplicator.keep(output, interrupts, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 

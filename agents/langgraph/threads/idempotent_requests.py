@@ -44,6 +44,9 @@ from countermand.tools.adapters.result_serialization import AnyResultSerializer,
 _MAX_BYTES = 250_000
 """The largest result that is kept. A result travels with the commit, and is written into the saga's record."""
 
+_INTERRUPTS = "__interrupt__"
+"""The entry of a kept state that has the run's interrupts. LangGraph allows no field of that name."""
+
 _HIDDEN = "**********"
 """How pydantic shows the value of a secret."""
 
@@ -135,14 +138,15 @@ class RequestDeduplicator:
         if self._answer_keys and self._answer_name:
             await self._answer_keys.add(self._answer_name, caller, conflict=conflict.interrupt_id)
 
-    async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
-        """Store the run's output for the commit, if the saga's request has an idempotency key.
+    async def keep(self, output: object, interrupts: Sequence[Interrupt], caller: WaitingCaller) -> None:
+        """Store the run's output and interrupts for the commit, if the saga's request has an idempotency key.
 
         The saga's id shows that, since the run that resumes a request need not pass its key again.
         """
         if not self._transaction.saga_client.id.startswith(REQUEST):
             return
         state = _as_state(output, self._start.output_keys)
+        state[_INTERRUPTS] = [*map(_fields_of, interrupts)]
         answer = await caller.call(self._start.results.kept, None, state, self._thread_id)
         self._transaction.request.answered(answer)
 
@@ -242,7 +246,9 @@ class RequestDeduplicator:
     async def result_of(self, first: OriginalRequestOutcome, caller: WaitingCaller) -> FinalRunOutput:
         """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
         if first.answer:
-            return FinalRunOutput(await caller.call(self._start.results.restored, None, first.answer, self._thread_id))
+            kept = await caller.call(self._start.results.restored, None, first.answer, self._thread_id)
+            interrupts = tuple(Interrupt(**interrupt) for interrupt in kept.pop(_INTERRUPTS, ()))
+            return FinalRunOutput(kept, interrupts)
 
         saga_id = first.report.id if first.report else None
         if self._thread is not None:
@@ -290,9 +296,13 @@ def _without_ids(value: object, name: object = None) -> object:
         case set() | frozenset():
             return sorted(map(repr, value))
         case _ if is_dataclass(value):
-            return _without_ids({field.name: getattr(value, field.name) for field in fields(value)})
+            return _without_ids(_fields_of(value))
         case _:
             return _peeked(value) if isinstance(value, Iterator) else value
+
+
+def _fields_of(instance: Any) -> dict[str, object]:  # noqa: ANN401 - any dataclass
+    return {field.name: getattr(instance, field.name) for field in fields(instance)}
 
 
 def _peeked(iterator: Iterator[object]) -> object:

@@ -382,7 +382,7 @@ class InProcessUser:
         self._before_request: str | None = None
         self._last_questions: Sequence[Interrupt] = ()
         self._answered: list[object] = []
-        self._keyed_answers: list[tuple[object, dict[str, Any], Request | None]] = []
+        self._keyed_answers: list[tuple[object, dict[str, Any]]] = []
         self._earlier_receipts: set[str] = set()
         self._resumed_at: object = None
         self._has_failed = False
@@ -509,7 +509,7 @@ class InProcessUser:
         earlier = [*self._keyed_answers]
         if isinstance(given, Command):
             config = config | {"configurable": config["configurable"] | {"idempotency_key": uuid.uuid4().hex}}
-            self._keyed_answers.append((given, config, None if self._answered else self._last_request))
+            self._keyed_answers.append((given, config))
         result, error = self._invoke_with_second_reviewer(given, config)
         if error is not None:
             self._keyed_answers = earlier
@@ -519,11 +519,8 @@ class InProcessUser:
             self._deliver_copy(*copy)
         return result, None
 
-    def _deliver_copy(self, answer: object, config: dict[str, Any], began: Request | None) -> None:
-        """The copy of an answer must have no effect, and leave the thread's questions open.
-
-        It may raise only if it ``began`` an earlier turn, whose result the thread no longer has (docs/limits.md).
-        """
+    def _deliver_copy(self, answer: object, config: dict[str, Any]) -> None:
+        """The copy of an answer must have no effect, and leave the thread's questions open."""
 
         def observe() -> object:
             state = self._process.graph.get_state(self._thread)
@@ -532,8 +529,6 @@ class InProcessUser:
         self._world.trace.append(f"    again, with its key: invoke({answer!r})")
         before = observe()
         _, error = self._process.invoke(answer, config)
-        if began and began is not self._last_request and "its result was not kept" in str(error):
-            error = None
         if error is not None or observe() != before:
             problem = f"raised {error!r}" if error else "counted again"
             self._world.wrong_reviews.append(f"the copy of {answer!r} has {problem}")

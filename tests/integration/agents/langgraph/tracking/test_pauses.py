@@ -207,6 +207,20 @@ def test_a_redelivered_message_books_once_in_any_form(
     assert desk.booked == ["room", "taxi"]
 
 
+@SHAPES
+def test_a_redelivered_message_gets_its_own_result_after_later_turns(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]
+) -> None:
+    chat = sagas.wrap(shape(assistant(desk)), on_interrupt="commit")
+    messages = {"m1": first("book:taxi"), "m2": Command(resume="book:room"), "m3": Command(resume="book:boat")}
+    results = [chat.invoke(message, keyed(key)) for key, message in messages.items()]
+
+    copies = [chat.invoke(message, keyed(key)) for key, message in messages.items()]
+
+    assert copies == results
+    assert desk.made == ["taxi", "room", "boat"]
+
+
 def test_a_message_that_came_second_can_be_sent_again(sagas: Countermand, desk: Desk) -> None:
     def interject(state: MessagesState) -> None:
         if state["messages"][-1].text == "book:room":
