@@ -42,7 +42,7 @@ from countermand.agents.chat.session_state import (
     why_number_is_reused,
 )
 from countermand.agents.chat.store import TEXT, conversations_of
-from countermand.agents.chat.turn_io import TOOL_MISSING, TurnResult
+from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
 from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     BUSY,
@@ -159,12 +159,6 @@ async def read_newest_request(client: Client, session: str) -> TurnRequest | Non
     """Return the last turn that a session's newest run has started, if any. This needs no worker."""
     history = await if_found(client.get_workflow_handle(session).fetch_history())
     return history and await newest_request(client, history.events)
-
-
-async def _saga_of_turn(client: Client, session: str, turn: int) -> str:
-    """The saga of a session's newest turn, which an earlier one may have left open; for another turn, its own id."""
-    request = await read_newest_request(client, session)
-    return request.saga_id if request and request.turn == turn else turn_id_of(session, turn)
 
 
 async def count_started_turns(client: Client, events: Sequence[HistoryEvent]) -> int:
@@ -343,7 +337,8 @@ class ChatClient:
 
     async def _saga_of(self, ticket: AcceptedTurn) -> str:
         """The id of the saga that a turn has, or may begin. With ``keep_open``, an earlier turn may have begun it."""
-        return await _saga_of_turn(self.client, self.session, ticket.turn) if self.graph.keep_open else ticket.saga_id
+        request = await read_newest_request(self.client, self.session) if self.graph.keep_open else None
+        return request.saga_id if request and request.turn == ticket.turn else ticket.saga_id
 
     async def _read_reports(self, ticket: AcceptedTurn, updates: _Updates) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
@@ -409,18 +404,37 @@ class ChatClient:
 
         The turn may end before the request reaches it, so read its ``result``.
         """
-        await cancel_turn(self.client, self.session, ticket.turn, reason)
+        await cancel_turn(self.client, self.session, ticket.turn, reason, turn_id=ticket.turn_id)
 
 
-async def cancel_turn(client: Client, session: str, turn: int, reason: str) -> None:
-    """Do what ``ChatClient.cancel`` does."""
+async def cancel_turn(client: Client, session: str, turn: int, reason: str, *, turn_id: str | None = None) -> None:
+    """Do what ``ChatClient.cancel`` does.
+
+    After a reset or a restore, two messages may have one number. Without a ``turn_id``, both are cancelled.
+    """
     # The order matters: see ``DeferredSaga``.
-    await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, reason]))
-    await if_found(client.get_workflow_handle(await _saga_of_turn(client, session, turn)).cancel(reason=reason))
+    await if_found(client.get_workflow_handle(session).signal(ChatSession.cancel_turn, args=[turn, turn_id, reason]))
+    async for saga_id, message_turn_id in _sagas_of_turn(client, session, turn):
+        if turn_id in {None, message_turn_id}:
+            await if_found(client.get_workflow_handle(saga_id).cancel(reason=reason))
+
+
+async def _sagas_of_turn(client: Client, session: str, turn: int) -> AsyncGenerator[tuple[str, str]]:
+    """Yield the sagas that a turn may have begun or continued, each with the ``turn_id`` of that turn's message."""
+    own_id = turn_id_of(session, turn)
+    began = None
+    # An application may give such an id to a saga of its own, which has another input.
+    with suppress(ValueError):
+        began = await if_found(read_start_input(client, own_id, TurnInput))
+    yield own_id, began.turn_id if began else ""
+
+    request = await read_newest_request(client, session)
+    if request and request.turn == turn:
+        yield request.saga_id, request.message.turn_id
     # The turn may have left an earlier one's saga open, which a new run of the session does not show.
     stored = await conversations_of(client).read_turn(session, turn)
     if stored and stored.saga_id:
-        await if_found(client.get_workflow_handle(stored.saga_id).cancel(reason=reason))
+        yield stored.saga_id, stored.message.turn_id
 
 
 async def _check_not_undone(client: Client, answered: SagaReport) -> None:

@@ -238,10 +238,10 @@ class ChatSession:
             raise ApplicationError(f"the session has no turn {turn}: it may have been reset", type=UNKNOWN_TURN)
 
     @workflow.signal(name="countermand.cancel_turn")
-    def cancel_turn(self, turn: int, reason: str) -> None:
-        """Stop and undo a turn that is running or queued."""
+    def cancel_turn(self, turn: int, turn_id: str | None, reason: str) -> None:
+        """Stop and undo a turn that is running or queued, unless its message has another ``turn_id``."""
         index = turn - self._ended_turns - 1
-        if 0 <= index < len(self._queue):
+        if 0 <= index < len(self._queue) and turn_id in {None, self._queue[index].turn_id}:
             self._queue[index] = self._queue[index].model_copy(update={"cancel_reason": reason or "it was cancelled"})
 
     @workflow.query(name="countermand.why_cancelled")

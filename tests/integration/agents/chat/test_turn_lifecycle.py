@@ -216,6 +216,28 @@ async def test_nor_does_it_get_the_result_of_anothers_saga(sagas: Countermand, d
         await talk.chat.result(from_before_a_restore)
 
 
+@pytest.mark.parametrize("number", [1, 2, 3], ids=["left its saga open", "running", "queued"])
+async def test_a_ticket_from_before_a_restore_cancels_no_other_message(
+    sagas: Countermand, desk: Desk, number: int
+) -> None:
+    node = SlowNode(desk, books=False)
+
+    def book(state: MessagesState) -> None:
+        desk.book(state["messages"][-1].text)
+        if state["messages"][-1].text == "hotel":
+            node.run(state)
+
+    talk = await talk_to(sagas, sagas.wrap(chain(book), keep_open=timedelta(hours=1)))
+    tickets = [await talk.begin(text) for text in ("flight", "hotel", "boat")]
+    await asyncio.to_thread(node.started.wait)
+
+    await talk.chat.cancel(tickets[number - 1].model_copy(update={"turn_id": "another"}), "a mistake")
+    node.released.set()
+    await talk.chat.result(tickets[-1])
+
+    assert desk.booked == ["boat", "flight", "hotel"]
+
+
 async def test_a_later_turn_stops_its_open_saga_without_its_session(sagas: Countermand, desk: Desk) -> None:
     node = SlowNode(desk, books=True)
 
