@@ -263,6 +263,16 @@ async def cancel(client: Client, batch_id: str, reason: str) -> set[str]:
     return {item.saga for item in cancelled}
 
 
+async def watch_cancel(client: Client, batch_id: str) -> AsyncGenerator[set[str]]:
+    """Yield the ids of the workflows for which a cancel still waits, until no cancelled line is running."""
+    batch_workflow = handle_of(client, batch_id).id
+    while (snapshot := await read_snapshot(client, batch_id)).cancelling:
+        open_sagas = {*snapshot.working, *snapshot.waits}
+        # A worker may be about to start a line's saga. Only the batch's workflow can pass the cancel on to that.
+        yield {saga if saga in open_sagas else batch_workflow for saga in snapshot.cancelling}
+        await asyncio.sleep(_PROGRESS_EVERY)
+
+
 # Reading.
 
 
@@ -319,20 +329,13 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
         yield snapshot.status, only_new(snapshot.items)
         if not snapshot.state.is_active and not snapshot.working:
             return
-        await wait_for_lines(client, snapshot.working, seconds=_SNAPSHOT_EVERY)
+        with suppress(TimeoutError):
+            results = bounded_gather(lambda saga: read_result(client, saga), snapshot.working)
+            await asyncio.wait_for(results, _SNAPSHOT_EVERY)
 
 
 def _written_since(version: int) -> ColumnElement[bool]:
     return HAS_STARTED & (JobItemRow.version > version)
-
-
-async def wait_for_lines(client: Client, sagas: Collection[str], *, seconds: float) -> bool:
-    """Wait until the sagas of some lines have closed, and return whether they have within the time."""
-    try:
-        await asyncio.wait_for(bounded_gather(lambda saga: read_result(client, saga), sagas), seconds)
-    except TimeoutError:
-        return False
-    return True
 
 
 async def _watch_workflow(

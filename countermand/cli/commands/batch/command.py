@@ -93,9 +93,6 @@ _SAMPLED_LINES = 5
 _SLOW_AFTER = 3.0
 """Seconds after which work is announced where no spinner can be shown."""
 
-_CHECK_WORKER_EVERY = 2.0
-"""Seconds between two checks that a worker takes a batch's tasks."""
-
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch run'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
 
@@ -325,8 +322,8 @@ async def cancel(
         if sagas and selected and needed.task_queue:
             selected.start()
         is_left_to_others = selected is None and needed.task_queue is not None
-        while not await batches.wait_for_lines(client, sagas, seconds=_CHECK_WORKER_EVERY):
-            if is_left_to_others and await batches.lacks_worker(client, sagas):
+        async for workflow_ids in batches.watch_cancel(client, batch):
+            if is_left_to_others and await batches.lacks_worker(client, workflow_ids):
                 raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
         return await _BatchWatcher(client, batch, as_json=json_output).show()
 

@@ -164,6 +164,21 @@ async def test_a_line_that_is_cancelled_before_its_saga_exists_does_not_begin(sh
     assert ((await shop.status()).running, shop.begun) == (0, {})
 
 
+async def test_a_cancel_is_not_over_while_a_line_may_still_start(shop: Shop) -> None:
+    client = await shop.client()
+    await store(shop, lines_of(FILE))
+    await lose_a_dispatch(shop)
+    await batches.cancel(client, shop.batch, "the wrong file")
+    waits = batches.watch_cancel(client, shop.batch)
+
+    assert await anext(waits) == {batches.handle_of(client, shop.batch).id}
+    await shop.start_worker()
+    async for _ in waits:
+        pass
+
+    assert ((await shop.status()).running, shop.begun) == (0, {})
+
+
 @pytest.mark.nightly
 async def test_a_batch_waits_while_its_rows_are_unavailable(real_shop: Shop) -> None:
     shop = real_shop
