@@ -10,6 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.runtime import Runtime
 
 from countermand import Countermand, CountermandError, Principal
+from countermand.agents.langgraph.options import OnInterrupt
 from tests.support.own_graphs import GO, THREAD, Desk, chain, simulated_settings
 
 
@@ -21,6 +22,15 @@ def test_a_graph_that_is_a_node_is_checked_before_any_run(tmp_path: Path) -> Non
         sagas.wrap(chain(chain(sagas.wrap(agent, keep_open=timedelta(hours=1)))))
     with pytest.raises(CountermandError, match="a served graph can't have approvals='text'"):
         sagas.describe(chain(sagas.wrap(agent, approvals="text")), name="travel")
+
+
+@pytest.mark.parametrize("on_interrupt", ["commit", {"tools": "commit"}])
+def test_a_graph_whose_pauses_commit_is_not_served(tmp_path: Path, on_interrupt: OnInterrupt) -> None:
+    with Countermand(settings=simulated_settings(tmp_path)) as sagas:
+        agent = sagas.wrap(Desk().agent("book:seat"), on_interrupt=on_interrupt)
+
+        with pytest.raises(CountermandError, match=r"a served graph can't have on_interrupt=.*end each turn at END"):
+            sagas.serve(agent, name="travel")
 
 
 def test_an_inner_graph_or_block_may_repeat_the_outer_options(tmp_path: Path) -> None:
