@@ -131,7 +131,8 @@ def ask_twice(sagas: Countermand, desk: Desk, after_first_answer: Callable[[], N
     def second(_state: object) -> None:
         desk.book(interrupt("Pay Bob?"))
 
-    builder = StateGraph(MessagesState).add_sequence([("first", first), ("second", second)]).add_edge(START, "first")
+    nodes: Any = [first, second]
+    builder = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "first")
     graph = sagas.wrap(builder.compile(InMemorySaver()), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     return graph
