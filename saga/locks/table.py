@@ -5,10 +5,10 @@ Each lock has a queue of rows, in order of arrival. A request is granted when it
     saga A asks for x          granted
     saga B asks for x and y    waits for A
     saga C asks for y          waits for B, although y is free; otherwise B might never get both
-    saga A asks for y          refused: A would wait for B, which waits for A
+    saga A asks for y          granted: it goes ahead of B and C, which have to wait for A anyway
 
-The steps of one saga share its position in a queue, so a saga never waits for itself. No row ever gets ahead of
-another saga's. So a grant lasts until its rows are deleted, and only a new request can cause a deadlock.
+The steps of one saga share its position in a queue, so a saga never waits for itself. No row ever gets ahead of a
+holder's. So a grant lasts until its rows are deleted, and only a new request can cause a deadlock.
 """
 
 from collections import defaultdict
@@ -71,6 +71,9 @@ _MARK_FIRST = (
     .values(first_since=bindparam("now"))
     .returning(LockRow.workflow, LockRow.request)
 )
+_WAITERS = select(LockRow.owner).join(_other, _IS_BEHIND_OTHER)
+_DIRECT_WAITERS = _WAITERS.where(_other.owner == bindparam("owner")).cte(recursive=True)
+_ALL_WAITERS = select(_DIRECT_WAITERS.union(_WAITERS.join(_DIRECT_WAITERS, _other.owner == _DIRECT_WAITERS.c.owner)))
 
 
 @dataclass(frozen=True)
@@ -93,7 +96,7 @@ class LockTable:
 
         deadline = _deadline_of(request, blockers)
         self._store(request, added, waits_until=microseconds(deadline))
-        is_deadlock = bool(added) and self._waits_for_itself(request.owner)
+        is_deadlock = bool(added) and request.owner in self._waiting_for(request.owner)
         if is_deadlock:
             self._delete(LockRow.request == request.id, now)
         shown = max(blockers, key=lambda blocker: blocker.granted)
@@ -145,15 +148,26 @@ class LockTable:
     def _join(
         self, queues: defaultdict[str, list[QueueEntry]], request: LockRequest, now: datetime
     ) -> list[QueueEntry]:
-        """Append the entries that a request lacks to its queues, and return them. They are not stored yet."""
+        """Add the entries that a request lacks to its queues, and return them. They are not stored yet."""
+        waiters = self._waiting_for(request.owner)
         added: list[QueueEntry] = []
         for step, names in request.steps.items():
             for lock in map(self.digest_of, names):
                 queue = queues[lock]
                 if not any((entry.request, entry.step) == (request.id, step) for entry in queue):
-                    added.append(_new_entry(request, step, lock, queue, now))
-                    queue.append(added[-1])
+                    ahead = _not_overtaken(queue, waiters)
+                    added.append(_new_entry(request, step, lock, ahead, now))
+                    if len(ahead) < len(queue):
+                        self._make_room_for(added[-1])
+                    queue.insert(len(ahead), added[-1])
         return added
+
+    def _make_room_for(self, new: QueueEntry) -> None:
+        """Move back the rows that a new entry overtakes. Their sagas get another signal when they are first again."""
+        is_overtaken = (LockRow.lock == new.lock) & (LockRow.position >= new.position) & (LockRow.owner != new.owner)
+        self.connection.execute(
+            update(LockRow).where(is_overtaken).values(position=LockRow.position + 1, first_since=0)
+        )
 
     def _store(self, request: LockRequest, added: Sequence[QueueEntry], *, waits_until: int | None) -> None:
         if added:
@@ -166,12 +180,9 @@ class LockTable:
         rows = self.connection.execute(_MARK_FIRST, {"locks": freed, "now": microseconds(now)})
         return sorted({LockWaiter(*row) for row in rows})
 
-    def _waits_for_itself(self, owner: str) -> bool:
-        """Whether a saga is among those that wait for it, directly or through others."""
-        waiters = select(LockRow.owner).join(_other, _IS_BEHIND_OTHER)
-        reached = waiters.where(_other.owner == owner).cte(recursive=True)
-        reached = reached.union(waiters.join(reached, _other.owner == reached.c.owner))
-        return self.connection.execute(select(exists().where(reached.c.owner == owner))).scalar_one()
+    def _waiting_for(self, owner: str) -> set[str]:
+        """The sagas that wait for a saga, directly or through others. In a deadlock, it is one of them."""
+        return set(self.connection.scalars(_ALL_WAITERS, {"owner": owner}))
 
     def _hide(self, lock: str, until: datetime, now: datetime) -> None:
         self.connection.execute(delete(HiddenEffectRow).where(HiddenEffectRow.until <= microseconds(now)))
@@ -180,6 +191,16 @@ class LockTable:
     def _hidden_until(self, locks: Collection[str]) -> datetime | None:
         until = self.connection.scalar(select(func.max(HiddenEffectRow.until)).where(HiddenEffectRow.lock.in_(locks)))
         return EPOCH + until * _MICROSECOND if until else None
+
+
+def _not_overtaken(queue: Sequence[QueueEntry], waiters: set[str]) -> list[QueueEntry]:
+    """The entries that stay ahead of a new one, which overtakes the ``waiters`` for its saga but never a holder."""
+    holders = {entry.owner for entry in queue if entry.granted}
+    overtaken = waiters - holders
+    ahead = [*queue]
+    while ahead and ahead[-1].owner in overtaken:
+        ahead.pop()
+    return ahead
 
 
 def _new_entry(request: LockRequest, step: str, lock: str, queue: Sequence[QueueEntry], now: datetime) -> QueueEntry:

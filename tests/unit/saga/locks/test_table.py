@@ -84,10 +84,30 @@ def test_no_lock_has_two_owners_and_every_saga_ends(table: LockTable, steps: lis
         toggle(can_end[0])
 
 
-def test_only_the_holder_of_a_lock_overtakes_its_queue(table: LockTable) -> None:
-    states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "ac"), ("1", "b")]]
+def test_a_saga_overtakes_only_those_that_wait_for_it(table: LockTable) -> None:
+    requests = [("1", "a"), ("2", "ab"), ("3", "b"), ("4", "d"), ("4", "b"), ("1", "ac"), ("1", "b")]
 
-    assert states == ["granted", "waiting", "waiting", "granted", "deadlocked"]
+    states = [ask(table, *request) for request in requests]
+
+    assert states == ["granted", "waiting", "waiting", "granted", "waiting", "granted", "granted"]
+    assert release(table, "1:a", "1:ac") == ["2"]
+    assert ask(table, "2", "ab") == "waiting"
+    assert release(table, "1:b") == ["2"]
+    assert [ask(table, "3", "b"), ask(table, "2", "ab")] == ["waiting", "granted"]
+
+
+def test_a_saga_that_overtakes_stays_behind_the_holder_and_its_other_waiters(table: LockTable) -> None:
+    for request in [("1", "a"), ("4", "b"), ("3", "b"), ("2", "ab")]:
+        ask(table, *request)
+
+    assert ask(table, "1", "b") == "waiting"
+    assert [release(table, step) for step in ("4:b", "3:b", "1:b")] == [["3"], ["1"], ["2"]]
+
+
+def test_no_saga_overtakes_a_holder_that_waits_for_it(table: LockTable) -> None:
+    states = [ask(table, *request) for request in [("1", "a"), ("2", "b"), ("2", "ab"), ("1", "b")]]
+
+    assert states == ["granted", "granted", "waiting", "deadlocked"]
 
 
 def test_only_a_new_holder_of_its_lock_extends_a_wait(table: LockTable) -> None:
