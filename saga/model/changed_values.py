@@ -36,14 +36,14 @@ class ChangedValue(FrozenModel):
     shown: FieldDifference
 
     @classmethod
-    def of(cls, owner: JsonValue, values: FieldDifference) -> Self:
+    def of(cls, owner: JsonValue, values: FieldDifference, *, shown: FieldDifference) -> Self:
         """Build an instance from a field's full values. ``owner`` identifies the field's object."""
         return cls(
             id=short_digest([owner, values.name]),
             old=short_digest(values.old),
             ours=short_digest(values.ours),
             current=short_digest(values.current),
-            shown=values.for_display(),
+            shown=shown.for_display(),
         )
 
 

@@ -242,12 +242,16 @@ class _UpdateRestorer:
         is_deleted = current is None and bool(change.old) and not can_create_again
         # An order and a ticket may have the same id. If their values differ now, they are certainly two objects.
         differences = [each.compared_with(current) for each in fields]
-        cells = tuple(ChangedValue.of([identity, each.current], each) for each in differences)
+        # The digests keep an intended value, since the undo of a newer saga may bring it back.
+        cells = tuple(
+            ChangedValue.of([identity, values.current], values, shown=change.as_read(field, current))
+            for field, values in zip(fields, differences, strict=True)
+        )
         return UndoPreview(
             cells=cells,
             obstacle="its object was deleted" if is_deleted else _why_in_doubt(step),
             changes=digests,
-            uses=(*value_digests(change.ours), *(value_digest(cell.shown.ours) for cell in cells)),
+            uses=(*value_digests(change.ours), *(value_digest(each.for_display().ours) for each in differences)),
         )
 
     async def write_stale(self, step: StepContext, args: BaseModel) -> bool:
@@ -301,7 +305,7 @@ class _UpdateRestorer:
         """What a call has changed. Without a value from right after the call, infer that from the ``current`` one."""
         before = snapshot.before
         if snapshot.has_after:
-            return _ObjectChange(old=before, ours=snapshot.after, deletes=snapshot.after is None)
+            return _ObjectChange(old=before, ours=snapshot.after, deletes=snapshot.after is None, was_read=True)
         if current is None:
             # Nothing shows whether the call or a person has deleted the object, if there was one.
             return _ObjectChange(old=before, ours=None)
@@ -337,17 +341,14 @@ class _UpdateRestorer:
         not_restored = [each for each in change.fields if not each.is_restored_in(current)]
         still_ours = [each for each in not_restored if each.is_intact_in(current)]
         of_others = [each for each in not_restored if not each.is_intact_in(current)]
-        if step.snapshot is not None and not step.snapshot.has_after:
-            # Without a snapshot after the call, a value that its provider has normalized looks like a person's.
-            of_others = [each._replace(ours=None, is_known=False) for each in of_others]
-        conflict = Conflict.of([each.compared_with(current) for each in of_others])
+        conflict = Conflict.of([change.as_read(each, current) for each in of_others])
         may_overwrite = is_overwrite_chosen(step, conflict)
 
         await self._restore(call, change, not_restored if may_overwrite else still_ours, current)
 
         if not of_others or may_overwrite:
             return
-        if all(each.is_known for each in of_others):
+        if change.was_read:
             raise UndoConflict(changed_by_others(conflict), conflict)
         message = f"somebody else may have changed {conflict.names}"
         raise UndoConflict(message if self._sets else for_developer(message, _DECLARE_SETS), conflict)
@@ -463,11 +464,13 @@ class _ObjectChange:
         old: The earlier values of the fields that it has changed, or may have; None if it has created the object.
         ours: The values that it has given them, as far as they are known.
         deletes: Whether it is known to have deleted the object.
+        was_read: Whether ``ours`` was read after the call. Otherwise it has only the intended values.
     """
 
     old: JsonObject | None
     ours: JsonObject | None
     deletes: bool = False
+    was_read: bool = False
 
     @property
     def fields(self) -> list[FieldChange]:
@@ -482,6 +485,11 @@ class _ObjectChange:
             else:
                 fields.append(FieldChange((name,), old, None, is_known=False))
         return fields
+
+    def as_read(self, field: FieldChange, current: JsonObject | None) -> FieldDifference:
+        """A change for a person, without a value that no read has shown: its provider may have normalized that."""
+        is_known = self.was_read or field.is_intact_in(current)
+        return field._replace(is_known=is_known).compared_with(current)
 
     def fields_to_delete(self, current: JsonObject | None) -> list[FieldChange]:
         """Each value that goes with a new object, including those added since the call."""

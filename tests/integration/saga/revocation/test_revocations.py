@@ -110,6 +110,24 @@ def test_a_saga_with_a_conflict_is_left_whole_and_the_others_are_undone(team: Te
     assert team.confirm(preview) == report
 
 
+def test_a_preview_does_not_show_an_intended_value_as_the_calls(own: Countermand) -> None:
+    is_readable = [True, False]
+
+    def read(call: Call) -> Issue | None:
+        if is_readable and not is_readable.pop(0):
+            raise ToolRefused("the token has expired")
+        return only(team.tracker.get(call.args["number"]), "title")
+
+    team = Team(own, read=read)
+    team.tracker.after_edit = lambda: team.tracker.update(1, {"title": "OURS"})
+    team.retitle(1, "ours")
+
+    (step,) = team.preview().sagas[0].steps
+
+    assert step.prospect is ExpectedOutcome.CONFLICT
+    assert [(value.old, value.ours, value.current) for value in step.values] == [("first", "<not known>", "OURS")]
+
+
 def test_only_the_previewed_sagas_are_revoked_and_each_is_checked_again(team: Team) -> None:
     edited = team.retitle(1, "bad")
     preview = team.preview()
