@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.size_limits import slim
@@ -151,7 +151,7 @@ async def _send_again_if_lost(
     except ActivityError as error:
         _record_liveness(step, sent, error)
         may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
-        if was_not_taken(error) or may_have_received_it:
+        if was_not_taken(error) or was_withdrawn(error) or may_have_received_it:
             raise unanswered from unanswered.cause
         raise
 
@@ -489,6 +489,11 @@ async def _preferring_caller(step: SagaStep, execute: Callable[..., Awaitable[T]
 def was_not_taken(error: ActivityError) -> bool:
     """Whether an activity has timed out on its queue, because no worker took it."""
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
+
+
+def was_withdrawn(error: ActivityError) -> bool:
+    """Whether an activity with a single attempt was cancelled before a worker took it."""
+    return isinstance(error.cause, CancelledError) and not error.started_event_id
 
 
 def _retries(attempts: int, *, first_pause: timedelta = FIRST_RETRY_PAUSE) -> RetryPolicy:

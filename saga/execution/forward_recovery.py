@@ -35,6 +35,7 @@ from countermand.saga.execution.activity_scheduling import (
     fault_kind_of,
     inner_verdicts_of,
     was_not_taken,
+    was_withdrawn,
 )
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.recovery_rules import ProbeFinding, RecoveryAction, RecoveryEvidence, decide
@@ -239,6 +240,8 @@ class ForwardRecovery:
         if isinstance(reason, CancelledError):
             # An adoption cancels the activity that is on the lost process's queue.
             kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
+            if was_withdrawn(error):
+                return _AttemptFault(kind, CauseKind.CANCELLED, "not run", had_no_effect=True)
             return _AttemptFault(kind, CauseKind.CANCELLED, "cancelled while it ran")
         if not isinstance(reason, ApplicationError):
             return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error), is_lost=True)

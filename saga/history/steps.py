@@ -435,7 +435,9 @@ async def _close_attempt(
 
 
 def _was_not_taken(event: HistoryEvent) -> bool:
-    """Whether an event says that an activity has timed out on its queue, because no worker took it."""
+    """Whether an event says that an activity has timed out or was cancelled on its queue, before a worker took it."""
+    if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED:
+        return not event.activity_task_canceled_event_attributes.started_event_id
     timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
     return timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
 

@@ -250,7 +250,9 @@ class _Reader:
             case "call":
                 is_refused = failure.application_failure_info.type == REFUSED
                 was_not_taken = timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
-                self._answered(no, "refused" if is_refused or was_not_taken else "unknown")
+                cancel = event.activity_task_canceled_event_attributes
+                was_withdrawn = bool(cancel.scheduled_event_id) and not cancel.started_event_id
+                self._answered(no, "refused" if is_refused or was_not_taken or was_withdrawn else "unknown")
             case "undo" | "check" if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
                 # The calling process is gone, and another one gets the undo.
                 self._not_taken.add((what, no))

@@ -100,7 +100,9 @@ def closing_event(scheduled: int, result: ActivityResolution) -> HistoryEvent:
     if result.HasField("cancelled"):
         return HistoryEvent(
             event_type=EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED,
-            activity_task_canceled_event_attributes=ActivityTaskCanceledEventAttributes(scheduled_event_id=scheduled),
+            activity_task_canceled_event_attributes=ActivityTaskCanceledEventAttributes(
+                scheduled_event_id=scheduled, started_event_id=int(result is not CANCELLED)
+            ),
         )
     if failure.HasField("timeout_failure_info"):
         return HistoryEvent(

@@ -8,12 +8,14 @@ import uuid
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import workflow
+from temporalio.api.enums.v1 import EventType
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from countermand import Countermand, SagaRolledBack, SagaState, StepContext, Toolset, compensable, irreversible
@@ -132,6 +134,33 @@ async def test_so_does_a_workflow_that_is_cancelled_during_the_attempt(sagas: Co
         history = await payment.fetch_history()
 
     assert [*bank.charges.values()] == ["refunded"]
+    assert (await check_history(history.events, client.data_converter, Toolset(bank.charge))).message == ""
+
+
+@pytest.mark.real_temporal
+async def test_a_call_that_is_cancelled_before_a_worker_takes_it_is_never_made(sagas: Countermand) -> None:
+    bank = Bank()
+    queue = uuid.uuid4().hex
+    async with Countermand(bank.charge, name=uuid.uuid4().hex, settings=sagas.settings) as app:
+        client = await app.client()
+        worker = partial(
+            Worker, client, task_queue=queue, workflows=[Payment], workflow_runner=UnsandboxedWorkflowRunner()
+        )
+        payment = await client.start_workflow(Payment.run, id=uuid.uuid4().hex, task_queue=queue)
+
+        async def has_event(kind: EventType.ValueType) -> bool:
+            return kind in [event.event_type async for event in payment.fetch_history_events()]
+
+        async with worker(no_remote_activities=True, max_cached_workflows=0):
+            await until(partial(has_event, EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED))
+            await payment.cancel()
+            await until(partial(has_event, EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED))
+        async with worker():
+            await payment.result()
+        history = await payment.fetch_history()
+        (step,) = await all_steps(client, payment.id)
+
+    assert (bank.charges, step.in_effect) == ({}, False)
     assert (await check_history(history.events, client.data_converter, Toolset(bank.charge))).message == ""
 
 
