@@ -361,6 +361,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
             "may_be_redone": is_reported and step.is_undo_for_unanswered_attempt,
         }
     )
+    lands_within = step.tool.undo_timeout + step.tool.late_window(step.call)
     return UndoInput(
         tool=given.tool,
         call=call,
@@ -372,6 +373,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         check=step.undo.recheck,
         before_resend=step.forward.outcome is None,
         is_forced=step.undo.is_forced,
+        lands_within=lands_within if step.tool.undo_needs_locks else timedelta(),
     )
 
 
@@ -438,7 +440,7 @@ async def _recording_unanswered(
             kind = fault_kind_of(error)
             if kind in {FaultKind.UNANSWERED, FaultKind.UNRECOGNIZED}:
                 still_running = step.tool.undo_timeout if missed_heartbeat(error) else timedelta()
-                step.undo.record_unanswered_attempt(still_running + step.tool.late_window(step.call))
+                step.undo.record_unanswered_attempt(workflow.now() + still_running + step.tool.late_window(step.call))
             pause = getattr(error.cause, "next_retry_delay", None) or _UNDO_BACKOFF.after_retries(attempt - first)
             if kind is FaultKind.PERMANENT or attempt == last or workflow.now() + pause > deadline:
                 raise

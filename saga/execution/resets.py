@@ -7,7 +7,7 @@ just after step 1. The new run does not know of that booking:
 - If it makes another call, the booking would remain unnoticed. So the saga is rolled back, with the booking.
 
 To tell these apart, a run that a reset has created reads the histories of the earlier runs before each step, before
-it commits, and before it undoes anything.
+it commits, and before it undoes anything. It also reads them before an undo releases its locks.
 """
 
 from datetime import timedelta
@@ -26,7 +26,7 @@ from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
-from countermand.saga.model.workflow_helpers import recorded_flag
+from countermand.saga.model.workflow_helpers import recorded_flag, uninterrupted
 
 
 def first_reached_after_reset(point: str) -> bool:
@@ -81,6 +81,16 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
 async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:
     """The steps of earlier runs that may be in effect and are missing from this run's ledger."""
     return _missing(await _steps_recorded_by_all_runs(ledger.saga_id), ledger)
+
+
+async def recall_unanswered_undo(step: SagaStep) -> None:
+    """Record in a step until when an undo that an earlier run has sent may land, so that its locks last that long."""
+    recheck_no = step.undo.recheck.no if step.undo.recheck else 0
+    if not step.tool.undo_needs_locks or not first_reached_after_reset(f"undo {step.undo_key}, recheck {recheck_no}"):
+        return
+    for recorded in await uninterrupted(_steps_recorded_by_all_runs(step.call.saga_id)):
+        if recorded.call.step_id == step.call.step_id and recorded.undo.lands_until:
+            step.undo.record_unanswered_attempt(recorded.undo.lands_until)
 
 
 @activity.defn(name="steps_of_all_runs")

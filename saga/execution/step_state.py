@@ -410,9 +410,9 @@ class UndoState:
         self.evidence = "returned"
         self.conflict = None
 
-    def record_unanswered_attempt(self, lands_within: timedelta) -> None:
+    def record_unanswered_attempt(self, lands_until: datetime) -> None:
         """Record that a request may still reach the provider, even after a retry has succeeded."""
-        self.lands_until = workflow.now() + lands_within
+        self.lands_until = max(lands_until, self.lands_until or lands_until)
 
     def succeed(self, *, effective: bool, evidence: UndoEvidence) -> None:
         """Record that the undo finished, and whether it found an effect to remove."""

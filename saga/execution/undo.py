@@ -27,6 +27,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_scheduling import call_probe, call_undo, call_undoable
 from countermand.saga.execution.ledger import SagaLedger, count_undo
+from countermand.saga.execution.resets import recall_unanswered_undo
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
@@ -98,6 +99,7 @@ async def undo_step(
         # After a poll that has failed, the next poll follows even if nothing else is retried.
         _record_failure(step, error, may_retry=bool(heal_for or step.polling))
     else:
+        await recall_unanswered_undo(step)
         _record_response(step, undone)
     _finish_attempt(ledger, step, actor)
 

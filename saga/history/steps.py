@@ -93,7 +93,7 @@ class RecordedStep(FrozenModel):
         description="Only handed over: a step that is read from a history is watched from the start again.",
     )
     undo_lands_until: datetime | None = Field(
-        default=None, exclude_if=lambda until: until is None, description="Only handed over, like ``watched_since``."
+        default=None, exclude_if=lambda until: until is None, description="Until when an unanswered undo may land."
     )
     evidence: UndoEvidence = "returned"
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
@@ -158,6 +158,7 @@ async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverte
     reader = _RunReader(converter)
     for event in events:
         await reader.read(event)
+    reader.finish()
     return [reader.steps[no] for no in sorted(reader.steps)]
 
 
@@ -183,16 +184,28 @@ class _RunReader:
         self._calls: dict[int, _ScheduledCall] = {}
         self._undos: dict[int, StepContext] = {}
         self._probed_step_nos: dict[int, int] = {}
+        # The undos that need their locks and have had no response, by the id of the event that has scheduled them.
+        self._unanswered_undos: dict[int, UndoInput] = {}
+        self._ended: dict[int, datetime] = {}
+        self._last_event_at = datetime.min.replace(tzinfo=UTC)
 
     async def read(self, event: HistoryEvent) -> None:
         """Apply the next event to the step that it concerns, if any."""
         when = event.event_time.ToDatetime(UTC)
+        self._last_event_at = when
         if (received := await completion_in(event, self._converter)) is not None:
             self._read_completion(received, when)
         elif event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
             await self._read_scheduled(event, when)
         else:
             await self._read_end(event, when)
+
+    def finish(self) -> None:
+        """Record until when each unanswered undo may land. One without an end may have begun as the run was stopped."""
+        for event_id, undo in self._unanswered_undos.items():
+            no = undo.call.step_no
+            ended = self._ended.get(event_id, self._last_event_at)
+            self.steps[no] = _change(self.steps[no], undo_lands_until=ended + undo.lands_within)
 
     async def _read_scheduled(self, event: HistoryEvent, when: datetime) -> None:
         """Record the start of a call, undo or probe. Calls and undos have ids like ``step:2:undo``; probes don't."""
@@ -218,6 +231,8 @@ class _RunReader:
     def _read_undo(self, event_id: int, given: UndoInput, when: datetime) -> None:
         """Record the start of an undo. One that covers only the known part of a failed call does not undo its step."""
         step = _start_undo(self.steps, given, when)
+        if given.lands_within:
+            self._unanswered_undos[event_id] = given
         # Say a call created two of three servers, and got no response for the third. The two are its known part.
         if step.known_part is not None and _has_result(given):
             # The rest of the effect may remain, and gets an undo without a result later.
@@ -229,6 +244,10 @@ class _RunReader:
     async def _read_end(self, event: HistoryEvent, when: datetime) -> None:
         """If an event ends a call, an undo or a probe, apply its result to its step."""
         scheduled = scheduled_event_id(event)
+        self._ended[scheduled] = when
+        if _leaves_no_request(event):
+            self._unanswered_undos.pop(scheduled, None)
+
         if scheduled in self._calls:
             call = self._calls[scheduled]
             no = call.step_no
@@ -300,6 +319,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         check=undo.check,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
+        undo_lands_until=max(filter(None, (known.undo_lands_until, other.undo_lands_until)), default=None),
         pending=pending,
     )
 
@@ -440,6 +460,12 @@ def _was_not_taken(event: HistoryEvent) -> bool:
         return not event.activity_task_canceled_event_attributes.started_event_id
     timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
     return timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
+
+
+def _leaves_no_request(event: HistoryEvent) -> bool:
+    """Whether an event ends an activity that has had a result or a final error, or that has never begun."""
+    is_final = event.activity_task_failed_event_attributes.failure.application_failure_info.non_retryable
+    return event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED or is_final or _was_not_taken(event)
 
 
 def _with_response(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:

@@ -1,15 +1,32 @@
 """An undo's request that got no response may arrive after its retry, and must then hit no later effect."""
 
+import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
 import pytest
+from temporalio.client import Client, WorkflowHandle
 
-from countermand import Call, Countermand, SagaReport, SagaRolledBack, SagaState, ToolRefused, compensable, restorable
+from countermand import (
+    Call,
+    Countermand,
+    CountermandError,
+    SagaReport,
+    SagaRolledBack,
+    SagaState,
+    ToolRefused,
+    compensable,
+    restorable,
+)
 from countermand.operations import settled
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.testing import until
+from tests.support.sagas.resetting import reset
 
 HOUR = timedelta(hours=1)
 PROMPT = timedelta(milliseconds=100)
@@ -88,6 +105,51 @@ async def test_the_next_order_is_refused_while_the_request_may_land(
     cart.drain()
 
     assert (report.state, cart.fields) == (SagaState.COMPENSATED, {"item": "nothing"})
+
+
+@pytest.mark.real_temporal
+@pytest.mark.parametrize(("stop", "at_attempt"), [("terminate", 1), ("terminate", 2), ("reset", 2)])
+async def test_so_it_is_after_the_saga_was_stopped(on_loopback: Countermand, stop: str, at_attempt: int) -> None:
+    cart = Cart()
+    client = await on_loopback.client()
+    rollbacks: list[WorkflowHandle[Any, Any]] = []
+
+    async def empty(call: Call) -> None:
+        try:
+            cart.write({"item": "nothing"})
+        finally:
+            if cart.undos == at_attempt:
+                rollbacks.append(await (terminate if stop == "terminate" else reset_to_undo)(client, call.step.saga_id))
+
+    async def is_stopped() -> bool:
+        return bool(rollbacks)
+
+    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR)(cart.put)
+    on_loopback.add(put)
+    with suppress(CountermandError):
+        await asyncio.to_thread(roll_back, on_loopback, put, "lamp")
+    await until(is_stopped)
+    await rollbacks[0].result()
+
+    with on_loopback.transaction(rollback="on_error"), suppress(ToolRefused):
+        put("desk")
+
+    assert (cart.fields, len(cart.in_transit)) == ({"item": "nothing"}, 1)
+
+
+async def terminate(client: Client, saga_id: str) -> WorkflowHandle[Any, Any]:
+    await client.get_workflow_handle(saga_id).terminate()
+    await recover(client, saga_id)
+    return client.get_workflow_handle(f"{RECOVER}{saga_id}")
+
+
+async def reset_to_undo(client: Client, saga_id: str) -> WorkflowHandle[Any, Any]:
+    """Reset a saga to the workflow task that has scheduled its first undo."""
+    history = await client.get_workflow_handle(saga_id).fetch_history()
+    tasks = [event.activity_task_scheduled_event_attributes for event in history.events]
+    undo = next(task for task in tasks if task.activity_id.endswith(":undo"))
+    await reset(client, saga_id, history.run_id, undo.workflow_task_completed_event_id)
+    return client.get_workflow_handle(saga_id)
 
 
 @KINDS
