@@ -197,22 +197,24 @@ async def test_a_revocation_takes_the_lock_again(env: SagaEnv) -> None:
     assert ((await settled(env.client, report)).state, pages["a"]) == (SagaState.COMPENSATED, "")
 
 
-async def test_a_saga_gives_way_to_a_revocation_that_waits_for_it(env: SagaEnv) -> None:
+async def test_a_saga_goes_ahead_of_a_revocation_that_waits_for_it(env: SagaEnv) -> None:
     committed = await env.run_plan(append("1"), append("1", "b"))
-    _, holds_a = await paused_after(env, append("2"))
+    holder, holds_a = await paused_after(env, append("2"))
     other, holds_b = await paused_after(env, append("3", "b"), append("3"), REFUSED)
 
-    async def is_last_in_queue(workflow_id: str) -> bool:
-        return (await queue_of(env.client, "page:a"))[-1:] == [workflow_id]
+    async def is_queue(*workflow_ids: str) -> bool:
+        return (await queue_of(env.client, "page:a")) == [*workflow_ids]
 
     report = await revoke(env.client, committed.id, by="test", actor="operator:test", reason="test")
-    await until(lambda: is_last_in_queue(f"residuals/{committed.id}"))
+    await until(lambda: is_queue(holder.id, f"residuals/{committed.id}"))
     holds_b.end()
-    cause = (await other.result()).cause
+    await until(lambda: is_queue(holder.id, other.id, f"residuals/{committed.id}"))
     holds_a.end(fails=True)
+    cause = (await other.result()).cause
 
     assert ((await settled(env.client, report)).state, pages) == (SagaState.COMPENSATED, {"a": "", "b": ""})
-    assert "which waits for this one" in str(cause)
+    assert cause is not None
+    assert cause.step_no == 4
 
 
 @pytest.mark.parametrize("tool", ["append_text", "engrave"])
