@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.size_limits import slim
@@ -151,7 +151,7 @@ async def _send_again_if_lost(
     except ActivityError as error:
         _record_liveness(step, sent, error)
         may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
-        if was_not_taken(error) or may_have_received_it:
+        if was_not_taken(error) or was_withdrawn(error) or may_have_received_it:
             raise unanswered from unanswered.cause
         raise
 
@@ -361,6 +361,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
             "may_be_redone": is_reported and step.is_undo_for_unanswered_attempt,
         }
     )
+    lands_within = step.tool.undo_timeout + step.tool.late_window(step.call)
     return UndoInput(
         tool=given.tool,
         call=call,
@@ -372,6 +373,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         check=step.undo.recheck,
         before_resend=step.forward.outcome is None,
         is_forced=step.undo.is_forced,
+        lands_within=lands_within if step.tool.undo_needs_locks else timedelta(),
     )
 
 
@@ -438,7 +440,7 @@ async def _recording_unanswered(
             kind = fault_kind_of(error)
             if kind in {FaultKind.UNANSWERED, FaultKind.UNRECOGNIZED}:
                 still_running = step.tool.undo_timeout if missed_heartbeat(error) else timedelta()
-                step.undo.record_unanswered_attempt(still_running + step.tool.late_window(step.call))
+                step.undo.record_unanswered_attempt(workflow.now() + still_running + step.tool.late_window(step.call))
             pause = getattr(error.cause, "next_retry_delay", None) or _UNDO_BACKOFF.after_retries(attempt - first)
             if kind is FaultKind.PERMANENT or attempt == last or workflow.now() + pause > deadline:
                 raise
@@ -489,6 +491,11 @@ async def _preferring_caller(step: SagaStep, execute: Callable[..., Awaitable[T]
 def was_not_taken(error: ActivityError) -> bool:
     """Whether an activity has timed out on its queue, because no worker took it."""
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
+
+
+def was_withdrawn(error: ActivityError) -> bool:
+    """Whether an activity with a single attempt was cancelled before a worker took it."""
+    return isinstance(error.cause, CancelledError) and not error.started_event_id
 
 
 def _retries(attempts: int, *, first_pause: timedelta = FIRST_RETRY_PAUSE) -> RetryPolicy:

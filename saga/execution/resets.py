@@ -7,7 +7,7 @@ just after step 1. The new run does not know of that booking:
 - If it makes another call, the booking would remain unnoticed. So the saga is rolled back, with the booking.
 
 To tell these apart, a run that a reset has created reads the histories of the earlier runs before each step, before
-it commits, and before it undoes anything.
+it commits, and before it undoes anything. It also reads them before an undo releases its locks.
 """
 
 from datetime import timedelta
@@ -17,19 +17,16 @@ from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.ledger import SagaLedger
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.size_limits import same_call, slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
-from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import CallOutcome, StepContext
-from countermand.saga.model.workflow_helpers import recorded_flag
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.model.workflow_helpers import recorded_flag, uninterrupted
 
 
 def first_reached_after_reset(point: str) -> bool:
@@ -86,6 +83,16 @@ async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:
     return _missing(await _steps_recorded_by_all_runs(ledger.saga_id), ledger)
 
 
+async def recall_unanswered_undo(step: SagaStep) -> None:
+    """Record in a step until when an undo that an earlier run has sent may land, so that its locks last that long."""
+    recheck_no = step.undo.recheck.no if step.undo.recheck else 0
+    if not step.tool.undo_needs_locks or not first_reached_after_reset(f"undo {step.undo_key}, recheck {recheck_no}"):
+        return
+    for recorded in await uninterrupted(_steps_recorded_by_all_runs(step.call.saga_id)):
+        if recorded.call.step_id == step.call.step_id and recorded.undo.lands_until:
+            step.undo.record_unanswered_attempt(recorded.undo.lands_until)
+
+
 @activity.defn(name="steps_of_all_runs")
 async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
     """A saga's steps, from the histories of every run of its workflow and of the workflows that undid it.
@@ -106,21 +113,6 @@ def _with_undo_begun(step: RecordedStep) -> RecordedStep:
     if step.compensation is not CompensationStatus.NONE:
         return step
     return step.model_copy(update={"compensation": CompensationStatus.PENDING})
-
-
-async def check_not_given_up(call: StepContext) -> None:
-    """Raise ``ToolRefused`` if the running undo belongs to a reset run, and an operator has given its step up.
-
-    The undo's activity has to check this, because a reset may go back to a point at which it was scheduled already.
-    """
-    info = activity.info()
-    is_reset_run = info.workflow_id == call.saga_id and execution_of(info.workflow_run_id or "") != call.execution
-    if not is_reset_run:
-        return
-    residuals = activity.client().get_workflow_handle(f"{RESIDUALS}{call.saga_id}")
-    report = await if_found(residuals.query(ResidualsWorkflow.report))
-    if report is not None and report.has_given_up(call):
-        raise ToolRefused("an operator gave it up before the workflow was reset: decide it again")
 
 
 @activity.defn(name="newest_run")

@@ -110,6 +110,24 @@ def test_a_saga_with_a_conflict_is_left_whole_and_the_others_are_undone(team: Te
     assert team.confirm(preview) == report
 
 
+def test_a_preview_does_not_show_an_intended_value_as_the_calls(own: Countermand) -> None:
+    is_readable = [True, False]
+
+    def read(call: Call) -> Issue | None:
+        if is_readable and not is_readable.pop(0):
+            raise ToolRefused("the token has expired")
+        return only(team.tracker.get(call.args["number"]), "title")
+
+    team = Team(own, read=read)
+    team.tracker.after_edit = lambda: team.tracker.update(1, {"title": "OURS"})
+    team.retitle(1, "ours")
+
+    (step,) = team.preview().sagas[0].steps
+
+    assert step.prospect is ExpectedOutcome.CONFLICT
+    assert [(value.old, value.ours, value.current) for value in step.values] == [("first", "<not known>", "OURS")]
+
+
 def test_only_the_previewed_sagas_are_revoked_and_each_is_checked_again(team: Team) -> None:
     edited = team.retitle(1, "bad")
     preview = team.preview()
@@ -415,12 +433,12 @@ async def test_a_saga_is_not_revoked_before_its_record_can_show_its_policy(own: 
 
     with closing(sqlite3.connect(own.settings.state_folder / LOG_FILE, isolation_level=None)) as other_writer:
         other_writer.execute("BEGIN IMMEDIATE")
-        saga = await asyncio.to_thread(team.commit, partial(team.edit, 1, title="bad"), policy=Policy(four_eyes=True))
+        saga = await asyncio.to_thread(team.commit, partial(team.desk.book, "seat"), policy=Policy(four_eyes=True))
         await client.get_workflow_handle(saga).result()
         with pytest.raises(NotRevocable, match="can't be checked yet"):
             await own.arevoke(saga, by="grace", reason="alone")
 
-    assert team.titles[0] == "bad"
+    assert team.desk.booked == ["seat"]
 
 
 async def test_a_job_is_stopped_and_continued(own: Countermand) -> None:
