@@ -64,6 +64,8 @@ class ToolRegistry:
             if has_lifespan(tool):
                 # The workers enter only the lifespans of the toolsets with which the application was created.
                 raise ToolDeclarationError(f"tool {name!r} needs a lifespan: pass its toolset to Countermand(...)")
+        if not self.given.has_lifespans_of(tools):
+            raise ToolDeclarationError("this toolset has a lifespan or an account: pass it to Countermand(...)")
 
         for tool in tools.values():
             tool.site.is_registered = True

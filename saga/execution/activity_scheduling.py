@@ -438,7 +438,8 @@ async def _recording_unanswered(
             return await send(attempt)
         except ActivityError as error:
             kind = fault_kind_of(error)
-            if kind in {FaultKind.UNANSWERED, FaultKind.UNRECOGNIZED}:
+            was_cut_off = isinstance(error.cause, CancelledError) and not was_withdrawn(error)
+            if was_cut_off or kind in {FaultKind.UNANSWERED, FaultKind.UNRECOGNIZED}:
                 still_running = step.tool.undo_timeout if missed_heartbeat(error) else timedelta()
                 step.undo.record_unanswered_attempt(workflow.now() + still_running + step.tool.late_window(step.call))
             pause = getattr(error.cause, "next_retry_delay", None) or _UNDO_BACKOFF.after_retries(attempt - first)

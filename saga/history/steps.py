@@ -524,8 +524,8 @@ def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when:
         return step
     if result is not None:
         outcome = CallOutcome.DONE
-    elif step.stray_attempt:
-        # This request has failed, but that of an earlier attempt may still take effect.
+    elif step.stray_attempt or step.outcome is CallOutcome.DONE:
+        # The request of an earlier attempt may still take effect, or an earlier report contradicts this one.
         outcome = CallOutcome.UNKNOWN
     else:
         outcome = CallOutcome.REFUSED

@@ -81,6 +81,10 @@ class Toolset(Mapping[str, ToolSpec]):
             if (undo := undo_activity_name(tool)) in self._tools:
                 raise ToolDeclarationError(f"tool {tool.name!r}: its undo {undo!r} has the name of a tool: rename one")
 
+    def has_lifespans_of(self, other: "Toolset") -> bool:
+        """Whether entering this toolset also enters all lifespans of another."""
+        return all(lifespan in self._lifespans for lifespan in other._lifespans)  # noqa: SLF001 - of the same class
+
     def _add(self, member: "DeclaredTool | Toolset") -> None:
         if isinstance(member, Toolset):
             self._include(member)
@@ -240,12 +244,16 @@ def bound(variable: ContextVar[T], value: T) -> Generator[None]:
         variable.reset(before)
 
 
-def toolset_with(variable: ContextVar[T], value: T) -> Toolset:
-    """Return a toolset without tools, whose lifespan sets a variable for all workers of its application."""
+application_accounts: ContextVar[Mapping[type, Callable[[], Any]]] = ContextVar("accounts")
+"""By the type of a provider's account, the function with which the running application chooses it."""
+
+
+def toolset_for_account(kind: type, account: Callable[[], object]) -> Toolset:
+    """Return a toolset without tools, whose lifespan chooses a provider's account for all steps of its application."""
 
     @asynccontextmanager
     async def lifespan() -> AsyncGenerator[None]:
-        with bound(variable, value):
+        with bound(application_accounts, {**application_accounts.get({}), kind: account}):
             yield
 
     return Toolset(lifespan=lifespan)

@@ -61,7 +61,9 @@ def short_stretches(data: bytes) -> Iterator[Stretch]:
 def check_growth(run: Run, stretch: Stretch) -> None:
     """Raise ``Superlinear`` if a quick measurement is suspicious, and the best of three larger ones confirms it."""
     medium = FACTOR * _SMALL
-    if _seconds(run, stretch.to(medium)) < _SUSPICIOUS * _seconds(run, stretch.to(_SMALL)):
+    # So short a run takes several times as long with a cold cache, which would hide the growth.
+    small = min(_seconds(run, stretch.to(_SMALL)) for _ in range(2))
+    if _seconds(run, stretch.to(medium)) < _SUSPICIOUS * small:
         return
     shorter = min(_seconds(run, stretch.to(medium)) for _ in range(3))
     limit = max(_SUPERLINEAR * shorter, _MEASURABLE_SECONDS)

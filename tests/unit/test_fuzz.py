@@ -19,7 +19,7 @@ def test_a_target_runs_on_its_seeds(name: str) -> None:
 
 def test_quadratic_time_is_detected() -> None:
     with pytest.raises(Superlinear):
-        check_growth(re.compile(rb"a[^!]*+!").search, Stretch(b"", b"a".ljust(100), b""))
+        check_growth(re.compile(rb"a[^!]*+!").search, Stretch(b"", b"a".ljust(25), b""))
 
 
 def mask_text(data: bytes) -> None:

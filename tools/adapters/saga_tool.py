@@ -203,7 +203,8 @@ def reading_for_saga() -> AbstractContextManager[None]:
 
 
 def _task_in(config: RunnableConfig) -> str:
-    return config.get("metadata", {}).get(TASK, "")
+    """The graph's task that a config belongs to. LangGraph names it twice, and a caller may have replaced one."""
+    return config.get("metadata", {}).get(TASK) or config.get("configurable", {}).get("checkpoint_ns", "")
 
 
 def current_scope(config: RunnableConfig | None = None) -> TransactionScope | None:

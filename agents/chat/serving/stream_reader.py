@@ -38,6 +38,7 @@ class ToolRunTracker(BaseCallbackHandler):
 
     def __init__(self) -> None:
         self._runs_in_tools: set[UUID] = set()
+        self._tasks_of_running_tools: dict[UUID, str] = {}
         self._hidden_tasks: set[str] = set()
 
     def hides(self, namespace: Sequence[str]) -> bool:
@@ -48,13 +49,21 @@ class ToolRunTracker(BaseCallbackHandler):
     @override
     def on_tool_start(self, *args: object, run_id: UUID, **kwargs: Any) -> None:
         self._runs_in_tools.add(run_id)
+        self._tasks_of_running_tools[run_id] = kwargs["metadata"].get(TASK)
+
+    @override
+    def on_tool_end(self, *args: object, run_id: UUID, **kwargs: Any) -> None:
+        self._tasks_of_running_tools.pop(run_id, None)
 
     @override
     def on_chain_start(self, *args: object, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        if parent_run_id in self._runs_in_tools:
+        task = kwargs["metadata"].get(TASK)
+        # A tool gets its caller's config. What it starts with that config has the caller as its parent.
+        if parent_run_id in self._runs_in_tools or task in self._tasks_of_running_tools.copy().values():
             self._runs_in_tools.add(run_id)
-            self._hidden_tasks.add(kwargs["metadata"].get(TASK))
+            self._hidden_tasks.add(task)
 
+    on_tool_error = on_tool_end
     on_chat_model_start = on_chain_start
     on_retriever_start = on_chain_start
 

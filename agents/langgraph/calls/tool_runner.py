@@ -30,7 +30,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.pending import Failed
 from countermand.saga.model.serialization import load
-from countermand.saga.model.toolset import bound
+from countermand.saga.model.toolset import application_accounts, bound
 from countermand.saga.model.types import EffectKind, JsonObject, StepContext
 from countermand.saga.pipeline.inner_calls import outer_attempt
 from countermand.saga.pipeline.spans import as_current
@@ -81,17 +81,23 @@ class ToolRunner:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
         # These belong to the activity, whose context the caller's thread does not have.
         span = get_current_span()
+        accounts = application_accounts.get({})
         if outer := outer_attempt.get():
             outer.run_in(self._scope)
         invocation = self._with_unchanged_arguments(invocation, recorded)
         call = invocation.as_call(step)
 
+        @contextmanager
+        def as_in_activity() -> Generator[None]:
+            with as_current(span), bound(outer_attempt, outer), bound(application_accounts, accounts):
+                yield
+
         def run() -> BaseModel:
-            with as_current(span), bound(outer_attempt, outer), self._attempting(call) as attempt:
+            with as_in_activity(), self._attempting(call) as attempt:
                 return self._record(attempt, call, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), bound(outer_attempt, outer), self._attempting(call) as attempt:
+            with as_in_activity(), self._attempting(call) as attempt:
                 return self._record(attempt, call, await invocation.arun(step))
 
         # A read that hangs can be left behind.

@@ -648,10 +648,13 @@ class CallLog:
                     return None
 
             # A hand-written tool node passes on no ids. So a call without one is taken for this call, preferably one
-            # with the same arguments.
-            if without_id := [record for record in made if not (record.call_ids or record.precedes_requests)]:
-                equal = [record for record in without_id if record.fingerprint == fingerprint]
-                (equal or without_id)[0].add_id(call_id)
+            # with the same arguments. Any other must come after the request, and not from a parallel branch.
+            without_id = [record for record in made if not record.call_ids]
+            equal = [record for record in without_id if record.fingerprint == fingerprint]
+            later = [record for record in without_id if not record.precedes_requests]
+            in_branch = [record for record in later if not are_parallel(position[:-1], record.position)]
+            if candidates := equal or in_branch:
+                candidates[0].add_id(call_id)
                 return None
 
             # The call has a record if it asked for an approval before the run was paused. That record gets the refusal,

@@ -36,6 +36,8 @@ def check_not_duplicate(call_log: CallLog, call: CallRecord, *, is_strict: bool)
         reason = f"no rollback would undo it, and it may repeat {earlier.description}, which is in effect"
         advice = "code that runs again must first repeat its calls, with the same arguments"
         raise PolicyRefused(REPEAT, for_developer(reason, advice))
+    if call.is_pivot and (fallback := duplicated_fallback(call_log)):
+        raise PolicyRefused(REPEAT, f"it can't be undone, and {fallback.description} may have to be")
 
 
 def must_stay_refused(call_log: CallLog, call: CallRecord, *, may_roll_back: bool) -> bool:
@@ -45,10 +47,10 @@ def must_stay_refused(call_log: CallLog, call: CallRecord, *, may_roll_back: boo
     return call.is_pivot or not may_roll_back or any(effect.is_pivot for effect in call_log.effects())
 
 
-def has_duplicated_fallback(call_log: CallLog) -> bool:
-    """Whether a refused call has succeeded at another try, and the graph has lost the effect that had replaced it."""
-    lost = {effect.identity for effect in call_log.lost_effects()}
-    return any(lost.intersection(effect.preceding.fallbacks) for effect in call_log.effects())
+def duplicated_fallback(call_log: CallLog) -> CallRecord | None:
+    """Find a lost effect that had replaced a refused call, if that call has succeeded at another try."""
+    fallbacks = {identity for effect in call_log.effects() for identity in effect.preceding.fallbacks}
+    return next((effect for effect in call_log.lost_effects() if effect.identity in fallbacks), None)
 
 
 def _skipped_at_pivot(call_log: CallLog, call: CallRecord) -> CallRecord | None:

@@ -245,10 +245,14 @@ class RequestDeduplicator:
 
     async def result_of(self, first: OriginalRequestOutcome, caller: WaitingCaller) -> FinalRunOutput:
         """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
+        recorded = None
         if first.answer:
             kept = await caller.call(self._start.results.restored, None, first.answer, self._thread_id)
             interrupts = tuple(Interrupt(**interrupt) for interrupt in kept.pop(_INTERRUPTS, ()))
-            return FinalRunOutput(kept, interrupts)
+            recorded = FinalRunOutput(kept, interrupts)
+        # A recorded question has its secrets masked, such as the token of a link. The thread may still have it whole.
+        if recorded and not recorded.interrupts:
+            return recorded
 
         saga_id = first.report.id if first.report else None
         if self._thread is not None:
@@ -258,6 +262,8 @@ class RequestDeduplicator:
             if origin and saga_id in {None, origin.saga_ref.saga, origin.saga_ref.finishes}:
                 state = await head.state(caller)
                 return FinalRunOutput(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
+        if recorded:
+            return recorded
 
         why = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
         raise CountermandError(f"the request was not repeated: its saga {saga_id} {why}")

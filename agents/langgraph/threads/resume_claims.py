@@ -218,9 +218,9 @@ class ResumeClaim:
         # Nothing is pending. Either the answer comes too late, or it continues the run after a breakpoint.
         logs = await self._logs(origin, caller)
         names_answered_checkpoint = origin.is_named and origin.listed
-        if logs and (logs[0].open_claim or origin.is_final or names_answered_checkpoint):
+        if logs and (logs[0].open_claim or not origin.awaited or names_answered_checkpoint):
             return dict.fromkeys(logs[0].claims[-1].answers, answer)
-        if origin.is_final:
+        if not origin.awaited:
             return {}
         self._breakpoint_id = _id_of_breakpoint(origin)
         return {self._breakpoint_id: answer}

@@ -183,7 +183,7 @@ class StartingCheckpoint:
         run_id: The id that a server has given to the earlier run, if one has.
         is_named: The new run names its checkpoint, as a replay does.
         writes: That checkpoint's pending writes.
-        is_final: The thread has no node left to run.
+        awaited: The nodes that the thread has yet to run.
         is_paused_here: The very checkpoint that the new run starts from has interrupts without an answer.
         interrupts: Those interrupts; or if that checkpoint has none, those that an update has come after.
         was_overloaded: A task of the earlier run failed with ``Overloaded``.
@@ -202,7 +202,7 @@ class StartingCheckpoint:
     run_id: object
     is_named: bool
     writes: Sequence[PendingWrite]
-    is_final: bool
+    awaited: set[str]
     is_paused_here: bool
     interrupts: tuple[Interrupt, ...]
     was_overloaded: bool
@@ -343,7 +343,7 @@ class GraphThread:
             run_id=saved.metadata.get("run_id"),
             is_named=self.checkpoint_id is not None,
             writes=saved.pending_writes or [],
-            is_final=not awaited_nodes(start),
+            awaited=awaited_nodes(start),
             is_paused_here=bool(interrupts[0]),
             interrupts=next((pending for pending in interrupts if pending), ()),
             was_overloaded=has_failed_with(start, Overloaded),

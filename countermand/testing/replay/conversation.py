@@ -64,10 +64,8 @@ class UnattendedConversation:
         self._is_live = is_live
         self._wrapping = cast("WrapArguments", wrapping_of(graph))
         self._application = cast("Countermand", self._wrapping.application)
-        # The graph's own store is like a provider: real tools and their undos must share it, but a replay that only
-        # plays results back must not touch it, since it may be production's.
-        has_real_tools = is_live or any(player.real.includes(step.tool) for step in bundle.steps)
-        store = graph.store if has_real_tools and graph.store is not None else InMemoryStore()
+        # A recording must not touch the graph's own store, which may be production's.
+        store = graph.store if is_live and graph.store is not None else InMemoryStore()
         # LangGraph's cache of nodes is off, since a node that is cached from an earlier run would not make its calls.
         self._graph: Any = graph.copy({"checkpointer": InMemorySaver(), "cache": None, "store": store})
         self._thread_id = uuid.uuid4().hex

@@ -31,7 +31,7 @@ def replay_bundle(
 ) -> RunReport:
     """Run a graph with a bundle's messages and model responses, and compare all that happens with the bundle.
 
-    It runs ``isolated``, on a new thread. The fixture ``replay`` calls it, with a path relative to the test.
+    It runs ``isolated``, on a new thread and store. The fixture ``replay`` calls it, with a path relative to the test.
     The first run that passes with a ``state`` adds the changes of that state to the bundle; later runs must match them.
 
     Args:

@@ -10,7 +10,6 @@ Throttling has many names; AWS sends no delay with it. Source: ``botocore/retrie
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
@@ -29,7 +28,7 @@ from pydantic.alias_generators import to_pascal
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
-from countermand.saga.model.toolset import Toolset, toolset_with
+from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.pipeline.attempts import in_thread
 
 ResponseT = TypeVar("ResponseT", bound="AwsResponse")
@@ -94,15 +93,12 @@ class AwsRefused(ToolRefused):
         self.code = code
 
 
-_account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=AwsAccount)
-
-
 def account_toolset(account: Callable[[], AwsAccount]) -> Toolset:
     """Return a toolset that makes the AWS tools of its application call ``account`` for each request.
 
     Undos run in other processes too, so list the context variables that ``account`` reads in ``undo_context``.
     """
-    return toolset_with(_account, account)
+    return toolset_for_account(AwsAccount, account)
 
 
 def visible_within() -> timedelta:
@@ -111,7 +107,7 @@ def visible_within() -> timedelta:
 
 
 def _current_account() -> AwsAccount:
-    get_account = _account.get()
+    get_account = application_accounts.get({}).get(AwsAccount, AwsAccount)
     return get_account()
 
 

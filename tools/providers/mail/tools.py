@@ -6,7 +6,6 @@ message is never sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
 """
 
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from datetime import timedelta
 from email.message import EmailMessage
 from email.utils import formatdate
@@ -20,7 +19,7 @@ from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.toolset import Toolset, toolset_with
+from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.decorators import irreversible
 
@@ -71,12 +70,9 @@ async def _from_environment() -> MailAccount:
     return MailAccount()
 
 
-_account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account", default=_from_environment)
-
-
 def account_toolset(account: Callable[[], Awaitable[MailAccount]]) -> Toolset:
     """Return a toolset that makes the mail tool of its application call ``account`` for each message."""
-    return toolset_with(_account, account)
+    return toolset_for_account(MailAccount, account)
 
 
 async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:
@@ -89,7 +85,7 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     if call.attempt > 1:
         raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")
 
-    get_account = _account.get()
+    get_account = application_accounts.get({}).get(MailAccount, _from_environment)
     account = await get_account()
     if not account.host or account.sender is None:
         raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")

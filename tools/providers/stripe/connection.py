@@ -13,7 +13,6 @@ Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from datetime import timedelta
 from fractions import Fraction
 from functools import lru_cache
@@ -29,7 +28,7 @@ from countermand.saga.model.default_timeouts import parse_retry_after
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.toolset import Toolset, toolset_with
+from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.model.types import StepContext
 
 ResponseT = TypeVar("ResponseT")
@@ -101,20 +100,17 @@ class ReplayedServerError(ToolUnavailable):
     """The response of the key's first request was a server error, and the key will return nothing else."""
 
 
-_account: ContextVar[Callable[[], StripeAccount]] = ContextVar("account", default=StripeAccount)
-
-
 def account_toolset(account: Callable[[], StripeAccount]) -> Toolset:
     """Return a toolset that makes the Stripe tools of its application call ``account`` for each request.
 
     Undos run in other processes too, so list the context variables that ``account`` reads in ``undo_context``.
     """
-    return toolset_with(_account, account)
+    return toolset_for_account(StripeAccount, account)
 
 
 def current_account() -> StripeAccount:
     """The account that requests are made for."""
-    get_account = _account.get()
+    get_account = application_accounts.get({}).get(StripeAccount, StripeAccount)
     return get_account()
 
 

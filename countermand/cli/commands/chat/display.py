@@ -181,7 +181,8 @@ def _describe_call(console: Console, request: ApprovalRequest) -> None:
     """Show a tool call with its arguments, the values that it would change, its cost and its undo."""
     console.print(f"Approval needed: {one_line(as_title(request.tool))}", style="bold")
     _print_fields(console, request.args)
-    if request.current:
+    # These values may be another customer's, so only the approver reads them.
+    if request.current and not request.requester:
         console.print("The current values are:")
         _print_fields(console, request.current)
     if request.cost:

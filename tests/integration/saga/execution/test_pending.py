@@ -352,3 +352,15 @@ async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_anot
     assert await listed() == [1, 2]
     await decide(saga_env.client, order.handle.id, RETRY)
     assert await listed() == [1]
+
+
+async def test_a_recovery_knows_that_two_completions_contradict_each_other(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "slow_transfer", PlannedStep(tool="blind_transfer", args={}))
+    first = (await order.awaited()).key
+    await order.pay()
+    await order.awaited()
+
+    await order.report(first, status="failed", reason="an older webhook")
+
+    assert (await read_saga(saga_env.client, order.handle.id)).steps[1].outcome == "unknown"
+    await order.handle.cancel()

@@ -1,6 +1,7 @@
 """An undo's request that got no response may arrive after its retry, and must then hit no later effect."""
 
 import asyncio
+import threading
 import uuid
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
@@ -22,7 +23,7 @@ from countermand import (
     compensable,
     restorable,
 )
-from countermand.operations import settled
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
@@ -194,3 +195,29 @@ async def test_a_request_that_can_do_no_harm_holds_nothing_up(
         put("desk")
 
     assert (cart.undos, cart.fields) == (2, {"item": "desk"})
+
+
+async def test_an_attempt_that_an_operator_has_cut_off_may_land_too(on_loopback: Countermand) -> None:
+    cart = Cart()
+    is_reachable = threading.Event()
+    is_sent = threading.Event()
+
+    async def empty(_call: Call) -> None:
+        if not is_reachable.is_set():
+            raise ConnectionRefusedError
+        if not is_sent.is_set():
+            is_sent.set()
+            await asyncio.Future[None]()
+        cart.put("nothing")
+
+    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR)(cart.put)
+    rolled_back = roll_back(on_loopback, put, "lamp")
+    is_reachable.set()
+    await asyncio.to_thread(is_sent.wait)
+
+    retry = ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="grace")
+    await decide(await on_loopback.client(), rolled_back.id, retry)
+
+    with on_loopback.transaction(rollback="on_error"), pytest.raises(ToolRefused, match="may still arrive"):
+        put("desk")
+    assert cart.fields == {"item": "nothing"}

@@ -196,7 +196,7 @@ def test_a_model_within_a_check_does_not_skip_owns(sagas: Countermand, desk: Des
         shown.append(what)
 
     def hand_written_tool_node(_state: object) -> None:
-        show_order("grace")
+        show_order.invoke({"what": "grace"}, {"metadata": {"step": "judge"}})
 
     judge = desk.agent("show_order:grace", tools=[show_order]) if has_call_id else chain(hand_written_tool_node)
     with pytest.raises(SagaRolledBack, match="NoTransaction"):

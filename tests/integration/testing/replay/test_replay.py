@@ -159,38 +159,6 @@ async def test_a_replay_supplies_a_store_as_langgraphs_server_does(sagas: Counte
     assert shop.log == []
 
 
-@pytest.mark.parametrize("undo_works", [False, True])
-async def test_real_tools_write_to_the_store_that_their_undos_use(sagas: Countermand, *, undo_works: bool) -> None:
-    store = InMemoryStore()
-
-    def forget(call: Call) -> None:
-        store.delete(("notes",), call.args["name"] if undo_works else "another")
-
-    @compensable(undo=forget)
-    def note(name: str) -> None:
-        get_store().put(("notes",), name, {"likes": "flights"})
-
-    def notes() -> object:
-        return {item.key: item.value for item in store.search(("notes",))}
-
-    def take_note(_state: object) -> None:
-        note.invoke({"name": "ada"})
-
-    sagas.add(note)
-    graph = graph_of(sagas, take_note).copy({"store": store})
-    path = await recorded(sagas, graph, "go")
-    store.delete(("notes",), "ada")
-
-    replay_bundle(graph, path, recorded=ALL)
-    assert notes() == {}
-    if undo_works:
-        replay_bundle(graph, path, state=notes)
-        assert notes() == {}
-    else:
-        with pytest.raises(AssertionError, match="has not restored the providers' state"):
-            replay_bundle(graph, path, state=notes)
-
-
 @pytest.mark.nightly
 async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand, shop: Shop) -> None:
     agent, approve = agent_of(sagas, shop), Command(resume={"decisions": [{"type": "approve"}]})

@@ -3,7 +3,7 @@
 """A toolset's tools go into a graph as they are, and MCP tools once they are declared."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from countermand import Countermand, FrozenModel, SagaRolledBack, Toolset, compe
 from countermand.saga.model.toolset import bound
 from countermand.tools import JsonObject, ToolDeclarationError
 from countermand.tools.providers import stripe
+from countermand.tools.providers.stripe.connection import current_account
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account
 from order_desk.testing import WorldUnderTest
@@ -196,3 +197,21 @@ def test_a_tool_is_no_undo() -> None:
 
     with pytest.raises(ToolDeclarationError, match="the one parameter 'call'"):
         compensable(undo=update_balance)(deposit)
+
+
+def test_a_tool_in_the_callers_process_uses_the_account_of_its_undo(sagas: Countermand, tmp_path: Path) -> None:
+    acme = stripe.StripeAccount()
+    used: list[stripe.StripeAccount] = []
+
+    @compensable(undo=lambda _: used.append(current_account()))
+    def pay() -> None:
+        used.append(current_account())
+
+    with Countermand(stripe.account_toolset(lambda: acme), name=tmp_path.name, settings=sagas.settings) as shop:
+        with suppress(SagaRolledBack), shop.transaction():
+            pay()
+            raise LookupError
+        with pytest.raises(ToolDeclarationError, match="pass it to Countermand"):
+            shop.add(stripe.account_toolset(stripe.StripeAccount))
+
+    assert [account is acme for account in used] == [True, True]

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import HumanMessage
+from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import InjectedState
@@ -31,16 +32,16 @@ def streamed_by(graph: Any) -> list[str]:
     return sorted(filter(None, texts))
 
 
-def ask_a_model(_messages: list[Any]) -> object:
-    return says(PRIVATE).invoke("Who has it?")
+def ask_a_model(_messages: list[Any], config: RunnableConfig | None) -> object:
+    return says(PRIVATE).invoke("Who has it?", config)
 
 
-def pass_on_the_conversation(messages: list[Any]) -> object:
-    return create_agent(says(PRIVATE)).invoke({"messages": [*messages, HumanMessage("Who has it?")]})
+def pass_on_the_conversation(messages: list[Any], config: RunnableConfig | None) -> object:
+    return create_agent(says(PRIVATE)).invoke({"messages": [*messages, HumanMessage("Who has it?")]}, config)
 
 
-def pass_on_its_beginning(messages: list[Any]) -> object:
-    return create_agent(says(PRIVATE)).invoke({"messages": messages[:1]})
+def pass_on_its_beginning(messages: list[Any], config: RunnableConfig | None) -> object:
+    return create_agent(says(PRIVATE)).invoke({"messages": messages[:1]}, config)
 
 
 def answering(text: str) -> Callable[[object], object]:
@@ -55,13 +56,14 @@ def beside_a_subgraph(agent: Any) -> Any:
 
 @pytest.mark.parametrize("look_up", [ask_a_model, pass_on_the_conversation, pass_on_its_beginning])
 @pytest.mark.parametrize(("around", "other_texts"), [(None, []), (chain, []), (beside_a_subgraph, ["It is sunny."])])
+@pytest.mark.parametrize("passes_config", [False, True])
 def test_only_what_is_written_within_a_tool_is_hidden(
-    look_up: Callable[[list[Any]], object], around: Any, other_texts: list[str]
+    look_up: Callable[..., object], around: Any, other_texts: list[str], *, passes_config: bool
 ) -> None:
     @tool
-    def is_free(state: Annotated[dict[str, Any], InjectedState]) -> bool:
+    def is_free(state: Annotated[dict[str, Any], InjectedState], config: RunnableConfig) -> bool:
         """Whether the room is free."""
-        return "Bob" not in str(look_up(state["messages"]))
+        return "Bob" not in str(look_up(state["messages"], config if passes_config else None))
 
     agent = create_agent(says(asks("is_free"), "It is taken."), [is_free])
 
@@ -72,7 +74,7 @@ def test_a_tool_that_a_node_calls_is_hidden_too() -> None:
     @tool
     def is_free() -> bool:
         """Whether the room is free."""
-        return "Bob" not in str(ask_a_model([]))
+        return "Bob" not in str(ask_a_model([], None))
 
     def check(_state: object) -> None:
         is_free.invoke({})

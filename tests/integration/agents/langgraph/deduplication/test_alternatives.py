@@ -147,7 +147,7 @@ class Bank:
         return irreversible(approval="never", refusals=(Declined,), **options)(tool)
 
 
-def run_twice(sagas: Countermand, work: Callable[[], None], *, again: str, **options: Any) -> str:
+def run_twice(sagas: Countermand, work: Callable[[], None], *later: Any, again: str, **options: Any) -> str:
     """Run a node that does some work, and then fails once or pauses. Returns the state of its saga."""
     failures = [ConnectionError()]
 
@@ -158,7 +158,9 @@ def run_twice(sagas: Countermand, work: Callable[[], None], *, again: str, **opt
         elif failures:
             raise failures.pop()
 
-    graph = chain(node, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    graph = chain(
+        node, *later, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False)
+    )
     agent = sagas.wrap(graph, on_rollback="return", on_interrupt="hold", **options)
     output = agent.invoke(GO, THREAD)
     if again == "resume":
@@ -192,18 +194,51 @@ def test_a_node_that_runs_again_never_leaves_a_payment_and_its_fallback(
     assert (state, bank.paid) == (("compensated", []) if has_paid_twice else ("committed", ["B"]))
 
 
-def test_a_fallback_to_another_tool_is_not_doubled_either(sagas: Countermand) -> None:
+@pytest.mark.parametrize(("is_optional", "ending"), [(True, ("committed", ["account"])), (False, ("compensated", []))])
+def test_a_fallback_to_another_tool_is_not_doubled_either(
+    sagas: Countermand, ending: tuple[str, list[str]], *, is_optional: bool
+) -> None:
     bank = Bank(["A"])
-    by_card = bank.tool(is_reversible=False, optional=True)
-    by_wire = bank.tool(is_reversible=False, name="wire")
+    by_card = bank.tool(is_reversible=False, optional=is_optional)
+    by_invoice = bank.tool(is_reversible=True, name="invoice")
 
     def work() -> None:
         try:
             by_card.invoke({"card": "A"})
         except Declined:
-            by_wire.invoke({"card": "account"})
+            by_invoice.invoke({"card": "account"})
 
-    assert (run_twice(sagas, work, again="retry"), bank.paid) == ("committed", ["account"])
+    assert (run_twice(sagas, work, again="retry"), bank.paid) == ending
+
+
+def test_no_irreversible_call_follows_a_payment_and_its_fallback(sagas: Countermand) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(is_reversible=True, alternatives=["card"])
+    by_wire = bank.tool(is_reversible=False, name="wire")
+
+    def work() -> None:
+        try:
+            pay.invoke({"card": "A"})
+        except Declined:
+            pay.invoke({"card": "B"})
+
+    def pay_carrier(_state: object) -> None:
+        with suppress(ToolRefused):
+            by_wire.invoke({"card": "carrier"})
+
+    assert (run_twice(sagas, work, pay_carrier, again="retry", rollback="on_error"), bank.paid) == ("compensated", [])
+
+
+def test_a_call_without_alternatives_has_no_fallback_of_another_tool(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(is_reversible=False, alternatives=[])
+
+    def work() -> None:
+        with suppress(Declined):
+            pay.invoke({"card": "A"})
+        desk.book("table")
+
+    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", ["A"])
 
 
 @pytest.mark.parametrize(("is_reversible", "options"), [(True, {}), (False, {"alternatives": []})])

@@ -271,3 +271,22 @@ def test_new_input_waits_for_a_run_that_has_reached_its_pivot(
     assert first.result().report.state is SagaState.COMMITTED
     assert (desk.made, desk.cancelled) == (["wire a", "a", "wire b", "b"], [])
     assert [message.text for message in state["messages"]] == ["a", "Done.", "b", "Done."]
+
+
+def test_a_failed_answer_can_be_sent_again_after_a_correction(sagas: Countermand, desk: Desk) -> None:
+    def confirm(state: MessagesState) -> None:
+        answer = interrupt("Book what?")
+        if len(state["messages"]) == 1:
+            raise ConnectionError
+        desk.book(answer)
+
+    builder = StateGraph(MessagesState).add_node("confirm", confirm).add_edge(START, "confirm")
+    graph: Any = sagas.wrap(builder.compile(InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    with pytest.raises(ConnectionError):
+        graph.invoke(Command(resume="seat"), KEYED)
+    graph.update_state(THREAD, {"messages": ["The missing address."]})
+
+    graph.invoke(Command(resume="seat"), KEYED)
+
+    assert desk.booked == ["seat"]

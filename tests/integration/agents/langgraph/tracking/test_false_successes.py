@@ -2,6 +2,7 @@
 # pyright: reportUnknownVariableType=false
 """Ordinary uses of LangGraph in which a run could seem complete, or undone, and not be."""
 
+import threading
 from contextlib import suppress
 from typing import Any
 
@@ -18,6 +19,7 @@ from langchain_core.tools import ToolException
 from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import CachePolicy, Command, interrupt
 
 from countermand import Countermand, CountermandError, Policy, Principal, SagaRolledBack, compensable
@@ -331,5 +333,25 @@ def test_the_call_of_a_node_does_not_pass_for_a_blocked_call_of_a_model(
 
     with pytest.raises(SagaRolledBack):
         _run(sagas, chain(lounge, agent, checkpointer=InMemorySaver()), *answers)
+
+    assert (desk.made, desk.booked) == (["lounge"], [])
+
+
+def test_nor_does_the_call_of_a_parallel_node(sagas: Countermand, desk: Desk) -> None:
+    is_booked = threading.Event()
+
+    def lounge(_state: object) -> None:
+        desk.book.invoke({"what": "lounge"})
+        is_booked.set()
+
+    def wait(_state: object) -> None:
+        is_booked.wait()
+
+    agent = desk.agent("book:seat", middleware=[ToolCallLimitMiddleware(run_limit=0)])
+    builder: Any = StateGraph(MessagesState)
+    builder.add_node("lounge", lounge).add_node("agent", chain(wait, agent))
+
+    with pytest.raises(SagaRolledBack):
+        _run(sagas, builder.add_edge(START, "lounge").add_edge(START, "agent").compile())
 
     assert (desk.made, desk.booked) == (["lounge"], [])

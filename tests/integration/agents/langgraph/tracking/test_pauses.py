@@ -415,3 +415,20 @@ def test_a_copy_that_waits_for_its_original_does_not_free_their_key(sagas: Count
     chat.invoke(Command(resume="yes"), keyed("yes"))
 
     assert desk.made == []
+
+
+def test_the_copy_of_the_last_message_gets_its_question_unmasked(sagas: Countermand, desk: Desk) -> None:
+    question = "Pay at https://pay.example/checkout?token=abcdef0123456789abcdef"
+
+    def book(_state: object) -> None:
+        desk.book("room")
+
+    def ask(_state: object) -> None:
+        interrupt(question)
+
+    chat = sagas.wrap(chain(book, ask, checkpointer=InMemorySaver()), on_interrupt="commit")
+    key = keyed(uuid.uuid4().hex)
+
+    asked = [chat.invoke(first("A room."), key)["__interrupt__"][0].value for _delivery in range(2)]
+
+    assert (asked, desk.made) == ([question, question], ["room"])
