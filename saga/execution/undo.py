@@ -205,11 +205,7 @@ async def _find_result(step: SagaStep) -> None:
 
 
 def _record_response(step: SagaStep, undone: UndoOutput) -> None:
-    """Record that an undo has returned: it is finished, is pending at its provider, or has failed there."""
-    if undone.failure:
-        step.stop_polling()
-        step.undo.revert(undone.failure)
-        return
+    """Record that an undo has returned: it is finished, or pending at its provider."""
     if undone.pending is not None:
         step.wait_for(undone.pending, undo=True)
         step.undo.schedule()

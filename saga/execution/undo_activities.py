@@ -57,12 +57,11 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import RESIDUALS, REVOKE, execution_of
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.pending import RequestFailed, StillPending
+from countermand.saga.model.pending import StillPending
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serialization import (
     well_formed,
 )
-from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     JsonObject,
@@ -173,8 +172,6 @@ async def _undo_step(
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
         except ToolRefused as refusal:
-            if isinstance(refusal, RequestFailed) and loaded.call.undo_reference is not None:
-                return UndoOutput(effective=False, failure=truncated(well_formed(str(refusal))))
             # The order may have shipped since the question. Its saga then stops, and releases its locks.
             if must_ask:
                 await _raise_objection(tool, loaded, refusal)

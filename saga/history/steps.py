@@ -19,7 +19,6 @@ So the functions here mirror what ``saga/execution`` records in a live saga.
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from operator import not_
 from typing import NamedTuple, TypeVar
 
 from pydantic import Field, ValidationError
@@ -105,9 +104,6 @@ class RecordedStep(FrozenModel):
     undo_ended: datetime | None = None
     failed_undo: datetime | None = Field(
         default=None, description="When an undo was done that the provider later reverted."
-    )
-    failed_undo_keys: tuple[str, ...] = Field(
-        default=(), exclude_if=not_, description="The keys of the pending undos that a poll has found to have failed."
     )
     probe: ProbeAnswer | None = Field(
         default=None,
@@ -321,7 +317,6 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         compensation=undo.compensation,
         evidence=undo.evidence,
         check=undo.check,
-        failed_undo_keys=tuple(dict.fromkeys(known.failed_undo_keys + other.failed_undo_keys)),
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
         undo_lands_until=max(filter(None, (known.undo_lands_until, other.undo_lands_until)), default=None),
@@ -562,9 +557,6 @@ async def _close_undo(
         return _change(step, compensation=compensation, undo_ended=when, message=message)
 
     undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
-    if undone.failure:
-        step = _change(step, failed_undo_keys=(*step.failed_undo_keys, undo.key), pending=None)
-        return _change(step, compensation=CompensationStatus.FAILED, undo_ended=when, message=undone.failure)
     if undone.pending is not None:
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
     step = _change(step, partly_done=step.partly_done or undone.was_partial)

@@ -196,14 +196,9 @@ class UndoInput(FrozenModel):
 
 
 class UndoOutput(UndoResult):
-    """The result of a compensation.
-
-    ``was_partial``: it has found only a part of the call's effect.
-    ``failure``: why the pending undo that it has polled has failed for good.
-    """
+    """The result of a compensation. ``was_partial``: it has found only a part of the call's effect."""
 
     pending: _Unfinished = None
-    failure: str = Field(default="", exclude_if=not_)
     evidence: UndoEvidence = "returned"
     was_partial: bool = Field(default=False, exclude_if=not_)
 

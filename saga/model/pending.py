@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AwareDatetime, Field, model_validator
 
-from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.errors import ToolError
 from countermand.saga.model.idempotency_keys import ParsedKey, original_key, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
@@ -80,10 +80,6 @@ class StillPending(ToolError):
     def __init__(self, pending: Pending) -> None:
         super().__init__(f"{pending.reference} is pending")
         self.pending = pending
-
-
-class RequestFailed(ToolRefused):
-    """Raised for a tool's ``Failed``. Any other refusal of a poll says nothing about the request that is pending."""
 
 
 class Queued(FrozenModel):

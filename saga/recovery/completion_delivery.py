@@ -285,8 +285,7 @@ def _part_undone_with(key: str, step: RecordedStep) -> int | None:
 
 def _after_undo(saga: RecordedSaga, step: RecordedStep, completion: StepCompletion) -> RecordedStep | None:
     """Return what is in effect again, if a done undo (a refund, say) is reported failed; else None."""
-    # If a poll has found the failure first, an operator may have had another refund sent since.
-    if not completion.failure or completion.key in step.failed_undo_keys:
+    if not completion.failure:
         return None
     part = _part_undone_with(completion.key, step)
     if part is not None:

@@ -19,6 +19,8 @@ A refused call that is tried again can have a second effect too::
 Here too the run is rolled back. If that is not possible, A is not tried, and gets its earlier refusal.
 """
 
+from collections.abc import Iterator
+
 from countermand.agents.langgraph.approvals import REPEAT
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.deduplication.call_record import CallRecord
@@ -36,8 +38,11 @@ def check_not_duplicate(call_log: CallLog, call: CallRecord, *, is_strict: bool)
         reason = f"no rollback would undo it, and it may repeat {earlier.description}, which is in effect"
         advice = "code that runs again must first repeat its calls, with the same arguments"
         raise PolicyRefused(REPEAT, for_developer(reason, advice))
-    if call.is_pivot and (fallback := duplicated_fallback(call_log)):
-        raise PolicyRefused(REPEAT, f"it can't be undone, and {fallback.description} may have to be")
+
+    for retried, fallback in duplicated_fallbacks(call_log):
+        # The effect of another tool is more likely to be unrelated, and to be repeated after this call.
+        if call.is_pivot and fallback.tool == retried.tool:
+            raise PolicyRefused(REPEAT, f"it can't be undone, and {fallback.description} may need a rollback")
 
 
 def must_stay_refused(call_log: CallLog, call: CallRecord, *, may_roll_back: bool) -> bool:
@@ -47,10 +52,10 @@ def must_stay_refused(call_log: CallLog, call: CallRecord, *, may_roll_back: boo
     return call.is_pivot or not may_roll_back or any(effect.is_pivot for effect in call_log.effects())
 
 
-def duplicated_fallback(call_log: CallLog) -> CallRecord | None:
-    """Find a lost effect that had replaced a refused call, if that call has succeeded at another try."""
-    fallbacks = {identity for effect in call_log.effects() for identity in effect.preceding.fallbacks}
-    return next((effect for effect in call_log.lost_effects() if effect.identity in fallbacks), None)
+def duplicated_fallbacks(call_log: CallLog) -> Iterator[tuple[CallRecord, CallRecord]]:
+    """Yield each refused call that has succeeded at another try, with each lost effect that may have replaced it."""
+    for lost in call_log.lost_effects():
+        yield from ((retried, lost) for retried in call_log.effects() if lost.identity in retried.preceding.fallbacks)
 
 
 def _skipped_at_pivot(call_log: CallLog, call: CallRecord) -> CallRecord | None:

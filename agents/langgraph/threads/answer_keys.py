@@ -54,10 +54,10 @@ class AnswerKeys:
     def _pause(self) -> set[str]:
         """Identify this run's pause, by its checkpoint and the interrupts that could take an answer without an id."""
         # A chat within one node has all its turns at one checkpoint, and revises its saga ref for each.
-        turn = f"{self.origin.checkpoint_id} {self.origin.revisions}"
+        # An update may skip the node that has asked, so that the next question would get the answer.
+        turn = f"{self.origin.checkpoint_id} {self.origin.revisions} {self.origin.edits}"
         interrupts = () if names_interrupts(self.input) else self.origin.interrupts
-        # An update may skip the node that has asked, so that the next node would get the answer.
-        return {turn, *self.origin.awaited, *(interrupt.id for interrupt in interrupts)}
+        return {turn, *(interrupt.id for interrupt in interrupts)}
 
 
 def _namespace_of(key: str) -> str:

@@ -259,7 +259,9 @@ class RequestDeduplicator:
             head = replace(self._thread, checkpoint_id=None)
             origin = await head.origin(caller)
             # The thread's state is that result only if no other request has run since.
-            if origin and saga_id in {None, origin.saga_ref.saga, origin.saga_ref.finishes}:
+            is_newest = origin and saga_id in {None, origin.saga_ref.saga, origin.saga_ref.finishes}
+            is_edited = origin and origin.edits
+            if is_newest and not (recorded and is_edited):
                 state = await head.state(caller)
                 return FinalRunOutput(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
         if recorded:

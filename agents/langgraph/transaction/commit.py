@@ -25,7 +25,7 @@ from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequ
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.deduplication.call_record import CallRecord
 from countermand.agents.langgraph.deduplication.refused_calls import replacements_in, unresolved_refusals
-from countermand.agents.langgraph.deduplication.suspected_duplicates import duplicated_fallback
+from countermand.agents.langgraph.deduplication.suspected_duplicates import duplicated_fallbacks
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
@@ -294,7 +294,7 @@ def _why_not_commit(transaction: Transaction, error: BaseException | None) -> Ro
     if incomplete := _find_incomplete_work(transaction):
         # Only a saga that exists and has effects can be kept. The call log alone may have those of an earlier saga.
         has_effects = transaction.saga_client.started and bool(transaction.call_log.effects())
-        must_undo = transaction.options.is_strict or duplicated_fallback(transaction.call_log) is not None
+        must_undo = transaction.options.is_strict or any(duplicated_fallbacks(transaction.call_log))
         return incomplete.model_copy(update={"kept": has_effects and not must_undo})
     return _why_refused(transaction) or _why_all_or_none_fails(transaction)
 

@@ -9,8 +9,9 @@ from datetime import timedelta
 
 from stripe import Refund
 
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.idempotency_keys import of_same_step
-from countermand.saga.model.pending import Pending, RequestFailed
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import StepContext, UndoResult
 from countermand.tools.providers.stripe.connection import (
     KEY_FIELD,
@@ -29,7 +30,7 @@ async def refund_once(call: StepContext, payment_id: str) -> UndoResult | Pendin
     """Refund what is left of a payment, once, also if the first attempt was made more than 24 hours ago.
 
     Raises:
-        RequestFailed: The refund has failed.
+        ToolRefused: The refund has failed.
     """
     earlier = await _list_refunds(payment_id)
     refund = _own_refund(earlier, call)
@@ -47,7 +48,7 @@ async def refund_once(call: StepContext, payment_id: str) -> UndoResult | Pendin
         return await _outcome_of_foreign_refunds(payment_id)
 
     if failure := failure_of(refund):
-        raise RequestFailed(failure)
+        raise ToolRefused(failure)
     if refund.status == "succeeded":
         return UndoResult(effective=True, detail=f"refund {refund.id} succeeded")
     return _pending(refund)

@@ -11,7 +11,7 @@ from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Call, Failed, Pending, SagaReport, SagaState, StepContext, ToolRefused, Toolset, compensable
+from countermand import Call, Pending, SagaReport, SagaState, StepContext, ToolRefused, Toolset, compensable
 from countermand.operations import (
     InvalidCompletion,
     ResidualAction,
@@ -54,26 +54,17 @@ async def judged_transfer(deadline: timedelta, **_unused: object) -> Paid | Pend
     return Pending(reference="tr_1", deadline=deadline)
 
 
-def _refund_or_poll(call: Call) -> Pending | Failed | None:
-    """Pays once for each key. The call's ``response`` says how the bank responds to a poll."""
-    books = BOOKS[call.step.saga_id]
-    if call.undo_reference is None:
-        if call.undo_key not in books.refunds:
-            books.refunds.append(call.undo_key)
-        return Pending(reference=call.undo_key, deadline=timedelta(days=1), poll_after=timedelta(seconds=0.05))
-    if call.args["response"] == "locked":
-        raise ToolRefused("the API key is revoked")
-    return Failed(reason="the account is closed") if call.undo_reference == books.refunds[0] else None
+def _refuse_refund(_call: Call) -> None:
+    raise ToolRefused("the account is closed")
 
 
-@compensable(undo=_refund_or_poll, undo_by="key")
-async def polled_transfer(response: str, idempotency_key: str) -> Paid:
-    """Its first refund fails."""
-    del response, idempotency_key
+@compensable(undo=_refuse_refund)
+async def stuck_transfer() -> Paid:
+    """Its refund is refused."""
     return Paid(receipt=7)
 
 
-SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer, polled_transfer)
+SERVED = Toolset(SLOW_BANK, hasty_transfer, judged_transfer, stuck_transfer)
 ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
 MAIL = PlannedStep(tool="mail_now", args={"what": "hello"})
 PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
@@ -301,39 +292,8 @@ async def test_operators_hear_of_a_queued_completion_that_is_rejected(
     await order.handle.cancel()
 
 
-RETRY = ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace")
-
-
-async def refund_needs_attention(env: SagaEnv, response: str) -> Order:
-    transfer = PlannedStep(tool="polled_transfer", args={"response": response})
-    order = Order(env, await env.start_plan(ROOM, transfer, CAR))
-    await order.handle.result()
-    await order.reaches(SagaState.NEEDS_ATTENTION)
-    return order
-
-
-async def test_a_retry_sends_a_new_refund_if_a_poll_has_found_that_the_first_failed(saga_env: SagaEnv) -> None:
-    order = await refund_needs_attention(saga_env, "")
-
-    await decide(saga_env.client, order.handle.id, RETRY)
-
-    assert len(order.books.refunds) == 2
-    await order.reaches(SagaState.COMPENSATED)
-    first, second = order.books.refunds
-    assert await order.report(first, status="failed") == "ignored", "a late webhook must not get a third refund sent"
-    assert await order.report(second, status="failed") == "reopened"
-
-
-async def test_a_retry_sends_no_new_refund_if_only_the_poll_was_refused(saga_env: SagaEnv) -> None:
-    order = await refund_needs_attention(saga_env, "locked")
-
-    await decide(saga_env.client, order.handle.id, RETRY)
-
-    assert len(order.books.refunds) == 1
-
-
 async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_another(saga_env: SagaEnv) -> None:
-    stuck = PlannedStep(tool="polled_transfer", args={"response": "locked"})
+    stuck = PlannedStep(tool="stuck_transfer", args={})
     paid = PlannedStep(tool="blind_transfer", args={})
     order = Order(saga_env, await saga_env.start_plan(stuck, paid, CAR))
     key = (await order.awaited()).key
@@ -350,7 +310,7 @@ async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_anot
 
     assert await order.report(undo_key_of(key), status="failed") == "reopened"
     assert await listed() == [1, 2]
-    await decide(saga_env.client, order.handle.id, RETRY)
+    await decide(saga_env.client, order.handle.id, ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
     assert await listed() == [1]
 
 

@@ -229,6 +229,22 @@ def test_no_irreversible_call_follows_a_payment_and_its_fallback(sagas: Counterm
     assert (run_twice(sagas, work, pay_carrier, again="retry", rollback="on_error"), bank.paid) == ("compensated", [])
 
 
+def test_an_effect_of_another_tool_holds_no_irreversible_call_up(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(is_reversible=True)
+    by_wire = bank.tool(is_reversible=False, name="wire")
+
+    def work() -> None:
+        with suppress(Declined):
+            pay.invoke({"card": "A"})
+            by_wire.invoke({"card": "carrier"})
+        desk.book("table")
+
+    state = run_twice(sagas, work, again="retry", rollback="on_error")
+
+    assert (state, bank.paid, desk.booked) == ("committed", ["A", "carrier"], ["table"])
+
+
 def test_a_call_without_alternatives_has_no_fallback_of_another_tool(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(["A"])
     pay = bank.tool(is_reversible=False, alternatives=[])

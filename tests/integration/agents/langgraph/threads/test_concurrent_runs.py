@@ -273,7 +273,7 @@ def test_new_input_waits_for_a_run_that_has_reached_its_pivot(
     assert [message.text for message in state["messages"]] == ["a", "Done.", "b", "Done."]
 
 
-def test_a_failed_answer_can_be_sent_again_after_a_correction(sagas: Countermand, desk: Desk) -> None:
+def test_a_failed_answer_can_be_sent_with_a_new_key_after_a_correction(sagas: Countermand, desk: Desk) -> None:
     def confirm(state: MessagesState) -> None:
         answer = interrupt("Book what?")
         if len(state["messages"]) == 1:
@@ -288,5 +288,7 @@ def test_a_failed_answer_can_be_sent_again_after_a_correction(sagas: Countermand
     graph.update_state(THREAD, {"messages": ["The missing address."]})
 
     graph.invoke(Command(resume="seat"), KEYED)
+    assert desk.booked == []
+    graph.invoke(Command(resume="seat"), {"configurable": {**THREAD["configurable"], "idempotency_key": "k2"}})
 
     assert desk.booked == ["seat"]
