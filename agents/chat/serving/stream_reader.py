@@ -96,7 +96,7 @@ class GraphStreamReader:
         elif mode == "messages" and namespace in self._in_conversation:
             message, metadata = chunk
             # LangChain marks the model calls that its middleware makes for itself, as for a summary.
-            is_hidden = "lc_source" in metadata or self.tool_runs.hides(metadata[TASK].split("|"))
+            is_hidden = "lc_source" in metadata or self.tool_runs.hides(metadata.get(TASK, "").split("|"))
             if isinstance(message, AIMessage) and not is_hidden:
                 return message.text
         return ""

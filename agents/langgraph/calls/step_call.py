@@ -204,7 +204,8 @@ class StepCall:
             has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id
         )
 
-        if refusal:
+        # A message that a tool has returned to a model names that one call, and so can't be given to a repeat.
+        if refusal and self._invocation.call_id is None:
             self._transaction.call_log.refused_attempts[record.identity] = self._code.last
         if record.done or self._replays_refusal:
             self._skip_consumed_resume_values()
