@@ -265,7 +265,12 @@ _COST = [
         "price", provider.price, "tool:a, tool:b", calls("a"), given_effect=NO_ALTERNATIVES, policy=ONE_PURCHASE
     ),
     not_for_reads(
-        "purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given_effect=PRICED, policy=ONE_PURCHASE
+        "purchase",
+        "account",
+        "prepay:a, tool:b",
+        leaves("a", "b"),
+        given_effect=PRICED | {"paid_by": "prepay"},
+        policy=ONE_PURCHASE,
     ),
     not_for_reads("paid_by", "prepay", "hold:a, tool:b", calls("a"), given_effect=PRICED | {"purchase": "account"}),
 ]
