@@ -194,10 +194,8 @@ def test_a_node_that_runs_again_never_leaves_a_payment_and_its_fallback(
     assert (state, bank.paid) == (("compensated", []) if has_paid_twice else ("committed", ["B"]))
 
 
-@pytest.mark.parametrize(("is_optional", "ending"), [(True, ("committed", ["account"])), (False, ("compensated", []))])
-def test_a_fallback_to_another_tool_is_not_doubled_either(
-    sagas: Countermand, ending: tuple[str, list[str]], *, is_optional: bool
-) -> None:
+@pytest.mark.parametrize("is_optional", [True, False])
+def test_a_fallback_to_another_tool_is_not_doubled_either(sagas: Countermand, *, is_optional: bool) -> None:
     bank = Bank(["A"])
     by_card = bank.tool(is_reversible=False, optional=is_optional)
     by_invoice = bank.tool(is_reversible=True, name="invoice")
@@ -208,7 +206,9 @@ def test_a_fallback_to_another_tool_is_not_doubled_either(
         except Declined:
             by_invoice.invoke({"card": "account"})
 
-    assert (run_twice(sagas, work, again="retry"), bank.paid) == ending
+    state = run_twice(sagas, work, again="retry")
+
+    assert (state, bank.paid) == (("committed", ["account"]) if is_optional else ("compensated", []))
 
 
 def test_no_irreversible_call_follows_a_payment_and_its_fallback(sagas: Countermand) -> None:
