@@ -161,7 +161,7 @@ services:
       - COUNTERMAND_PAYLOAD_KEY
       - COUNTERMAND_REDIS_URL
     # The published heads of the audit log, which prove that nothing was removed from the database.
-    volumes: ["countermand:/var/lib/countermand"]
+    volumes: ["countermand:/var/lib/countermand", "watermarks:/var/lib/countermand/audit-watermarks"]
     mem_limit: 1g
     # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
     stop_grace_period: 40s
@@ -185,8 +185,8 @@ services:
       - COUNTERMAND_PAYLOAD_KEY
       - COUNTERMAND_REDIS_URL
       - COUNTERMAND_SESSION_KEY
-    # For the public keys of the audit log.
-    volumes: ["countermand:/var/lib/countermand:ro"]
+    # It only reads the audit log's public keys and heads. It writes batches, and each write advances a watermark.
+    volumes: ["countermand:/var/lib/countermand:ro", "watermarks:/var/lib/countermand/audit-watermarks"]
     ports: ["127.0.0.1:${WEB_PORT}:8720"]
     mem_limit: 1g # it imports the graph
     healthcheck:
@@ -276,6 +276,7 @@ volumes:
   grafana:
   postgresql:
   prometheus:
+  watermarks:
 
 secrets:
   temporal_password: {file: "${APPLICATION}/countermand-deploy/secrets/temporal_password"}

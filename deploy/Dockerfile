@@ -22,7 +22,7 @@ RUN pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist /s
 FROM dependencies
 RUN --mount=from=wheel,source=/dist,target=/dist pip install --no-cache-dir --no-deps /dist/*.whl \
     && useradd --uid 1000 --create-home countermand \
-    && install -d -o countermand -m 700 /var/lib/countermand
+    && install -d -o countermand -m 700 /var/lib/countermand /var/lib/countermand/audit-watermarks
 # For releases. The version is that of compose.yaml.
 COPY --from=temporalio/admin-tools:1.32.2 /usr/local/bin/temporal /usr/local/bin/
 COPY --chmod=644 deploy/rollout.py /opt/

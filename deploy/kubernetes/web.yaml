@@ -51,7 +51,8 @@ spec:
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: secrets, mountPath: /run/secrets/countermand, readOnly: true}
-            - {name: state, mountPath: /var/lib/countermand, readOnly: true}
+            # The page writes batches, and each write advances a watermark in this folder.
+            - {name: state, mountPath: /var/lib/countermand}
             - {name: temporary, mountPath: /tmp}
       volumes:
         - name: secrets

@@ -102,6 +102,13 @@ def test_every_mounted_file_exists() -> None:
     assert [path for path in paths if not path.is_file()] == []
 
 
+def test_the_page_can_change_only_the_watermarks_that_it_shares_with_the_workers() -> None:
+    state, watermarks = SERVICES["worker"].volumes
+
+    assert watermarks.endswith(":/var/lib/countermand/audit-watermarks")
+    assert SERVICES["web"].volumes == (f"{state}:ro", watermarks)
+
+
 def test_temporal_has_the_settings_of_the_embedded_server() -> None:
     dynamic = yaml.safe_load((ROOT / "deploy" / "temporal.yaml").read_text("utf-8"))
     embedded = [setting.replace('"', "") for setting in LOW_LATENCY if "=" in setting]

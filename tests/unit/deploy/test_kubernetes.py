@@ -73,6 +73,14 @@ def test_a_worker_has_time_to_drain() -> None:
     assert deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= LONGEST_EXIT
 
 
+@pytest.mark.parametrize("file", ["web.yaml", "worker.yaml"])
+def test_whoever_writes_to_the_database_can_keep_a_watermark(file: str) -> None:
+    deployment = next(yaml.safe_load_all((FOLDER / file).read_text("utf-8")))
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+
+    assert {"name": "state", "mountPath": "/var/lib/countermand"} in container["volumeMounts"]
+
+
 def test_workers_scale_on_every_queue_that_they_serve() -> None:
     scaling = yaml.safe_load((FOLDER / "scaling.yaml").read_text("utf-8"))
     triggers = TypeAdapter(list[Trigger]).validate_python(scaling["spec"]["triggers"])
