@@ -80,10 +80,14 @@ def read_input(prompt: str = "") -> str:
         EOFError: The input has ended.
     """
     signal.signal(signal.SIGALRM, lambda _number, _frame: None)
+    # A prompt blocks the event loop, so a coroutine that asks could not be cancelled until it has its answer.
+    cancel = _received_signals.cancel
     try:
+        _received_signals.cancel = None
         signal.setitimer(signal.ITIMER_REAL, _WAKE_EVERY, _WAKE_EVERY)
         return input(prompt)
     finally:
+        _received_signals.cancel = cancel
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
