@@ -74,9 +74,17 @@ async def decide(sagas: Countermand, chat: Conversation, *, granted: bool, reaso
     async def is_asked() -> bool:
         return bool((report := await read_report(client, saga_id)) and report.approvals)
 
+    async def shown_requests() -> list[str]:
+        return [step.approval.id for step in (await read_view(client, saga_id)).steps if step.approval]
+
+    async def is_shown() -> bool:
+        return bool(await shown_requests())
+
     await until(is_asked)
-    (shown,) = [step.approval for step in (await read_view(client, saga_id)).steps if step.approval]
-    await decide_approval(client, shown.id, granted=granted, by="grace", reason=reason)
+    # The page begins with the history, which can be one workflow task behind a query.
+    await until(is_shown)
+    (request_id,) = await shown_requests()
+    await decide_approval(client, request_id, granted=granted, by="grace", reason=reason)
 
 
 @pytest.mark.smoke

@@ -1,7 +1,9 @@
 """An undo's request that got no response may arrive after its retry, and must then hit no later effect."""
 
 import asyncio
+import math
 import threading
+import time
 import uuid
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
@@ -35,9 +37,14 @@ PROMPT = timedelta(milliseconds=100)
 
 @dataclass
 class Cart:
-    """A provider without keys. Its first undo fails with ``fault``; after a timeout, that request is under way."""
+    """A provider without keys. Its first undo fails with ``fault``.
+
+    After a timeout, that request is under way. It lands at ``drain``, or before any write that is ``delay`` later.
+    """
 
     fault: Exception = field(default_factory=TimeoutError)
+    delay: timedelta = HOUR
+    lands_at: float = math.inf
     fields: dict[str, str] = field(default_factory=lambda: {"item": "nothing"})
     undos: int = 0
     lock: str = field(default_factory=lambda: uuid.uuid4().hex)
@@ -49,11 +56,14 @@ class Cart:
 
     def write(self, fields: dict[str, str]) -> None:
         self.undos += 1
+        if time.monotonic() >= self.lands_at:
+            self.drain()
         if self.undos > 1:
             self.fields.update(fields)
             return
         if isinstance(self.fault, TimeoutError):
             self.in_transit.append(fields)
+            self.lands_at = time.monotonic() + self.delay.total_seconds()
         raise self.fault
 
     def drain(self) -> None:
@@ -115,12 +125,16 @@ async def test_so_it_is_after_the_saga_was_stopped(on_loopback: Countermand, sto
     client = await on_loopback.client()
     rollbacks: list[WorkflowHandle[Any, Any]] = []
 
+    async def stop_saga(saga_id: str) -> None:
+        rollbacks.append(await (terminate if stop == "terminate" else reset_to_undo)(client, saga_id))
+
     async def empty(call: Call) -> None:
         try:
             cart.write({"item": "nothing"})
         finally:
             if cart.undos == at_attempt:
-                rollbacks.append(await (terminate if stop == "terminate" else reset_to_undo)(client, call.step.saga_id))
+                # Stopping the saga cancels this very undo.
+                await asyncio.shield(stop_saga(call.step.saga_id))
 
     async def is_stopped() -> bool:
         return bool(rollbacks)
@@ -166,10 +180,9 @@ async def test_the_next_order_waits_for_a_short_delay(on_loopback: Countermand, 
 
 
 async def test_an_earlier_undo_of_the_same_object_waits_too(on_loopback: Countermand) -> None:
-    cart = Cart()
-    rolled_back = roll_back(
-        on_loopback, cart.restorable(lands_within=timedelta(seconds=3), visible_within=PROMPT), "lamp", "desk"
-    )
+    cart = Cart(delay=timedelta(seconds=3))
+    put = cart.restorable(lands_within=cart.delay, visible_within=PROMPT)
+    rolled_back = roll_back(on_loopback, put, "lamp", "desk")
 
     cart.drain()
     report = await settled(await on_loopback.client(), rolled_back)
