@@ -3,15 +3,12 @@
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import suppress
-from datetime import timedelta
 from itertools import groupby
 from random import Random
 
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import FrozenModel
-from countermand.testing.servers import until
-from tests.system.crash.cases import SINGLE_ORDER, Case
+from tests.system.crash.cases import MAIL, SINGLE_ORDER, Case, Moment
 from tests.system.crash.disruptions import disrupt_all, disrupt_one
 from tests.system.crash.holding import Held, NotHeld, begin, check_held, wait_held
 from tests.system.crash.judge import end_state, violations
@@ -23,6 +20,12 @@ TOGETHER, ALONE = 3, 3
 
 BOUND_S = 90.0
 """I10: seconds within which every saga of a batch must end once the faults are removed."""
+
+MAIL_MAY_LAND_S = 300 + 120 + 10 + 10
+"""Seconds for which an unanswered mail holds up the rollback of a saga that was stopped, since nothing fences it.
+
+They are the tool's timeout, the wait for retransmissions, and its ``lands_within`` and ``visible_within``.
+"""
 
 
 class Verdict(FrozenModel):
@@ -82,7 +85,8 @@ async def _run_batch(testbed: CrashTestbed, batch: list[Case], attempt: int) -> 
     verdicts: dict[Case, Verdict] = {}
     for one in disrupted:
         end, at = ends.get(one.saga_id, (None, clock()))
-        wrong = [f"I10: no end within {BOUND_S:.0f} s"] if end is None else await violations(testbed, one, end, world)
+        too_late = f"I10: no end within {_bound_of(one.case):.0f} s"
+        wrong = [too_late] if end is None else await violations(testbed, one, end, world)
         verdicts[one.case] = Verdict(
             plan=one.case.plan,
             step=one.case.step,
@@ -94,6 +98,11 @@ async def _run_batch(testbed: CrashTestbed, batch: list[Case], attempt: int) -> 
             violations=tuple(wrong),
         )
     return verdicts
+
+
+def _bound_of(case: Case) -> float:
+    is_stopped_at_mail = case.step == MAIL and case.disruption in SINGLE_ORDER
+    return BOUND_S + (MAIL_MAY_LAND_S if is_stopped_at_mail and case.moment is not Moment.AFTER else 0)
 
 
 def _new(case: Case, seed: int) -> Held:
@@ -127,18 +136,14 @@ async def _is_held(testbed: CrashTestbed, held: Held, *, single: bool) -> bool:
 
 
 async def final_states(testbed: CrashTestbed, held: list[Held]) -> dict[str, tuple[SagaState, float]]:
-    """Each saga's final state and when it was reached; without those that are still running after ``BOUND_S``."""
+    """Each saga's final state and when it was reached; without those that are still running after their bound."""
     clock = asyncio.get_running_loop().time
+    started = clock()
     ends: dict[str, tuple[SagaState, float]] = {}
 
-    async def all_ended() -> bool:
-        for one in held:
-            if one.saga_id not in ends and (state := await end_state(testbed, one.saga_id)) is not None:
+    while awaited := [one for one in held if one.saga_id not in ends and clock() - started < _bound_of(one.case)]:
+        for one in awaited:
+            if (state := await end_state(testbed, one.saga_id)) is not None:
                 ends[one.saga_id] = (state, clock())
         await elapse(0.2)
-        return len(ends) == len(held)
-
-    # The verdict reports sagas that have not ended.
-    with suppress(AssertionError):
-        await until(all_ended, within=timedelta(seconds=BOUND_S))
     return ends
