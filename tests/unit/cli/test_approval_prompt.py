@@ -10,7 +10,7 @@ from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject
 
 
-def shown(tool: str, args: JsonObject, rule: str = "approval.always") -> str:
+def shown(tool: str, args: JsonObject, rule: str = "approval.always", **more: object) -> str:
     output = io.StringIO()
     expires = datetime(2027, 1, 2, 3, 4, tzinfo=UTC)
     request = ApprovalRequest(
@@ -24,7 +24,7 @@ def shown(tool: str, args: JsonObject, rule: str = "approval.always") -> str:
         undo="Cancel it.",
         expires=expires,
     )
-    describe(Console(file=output), request)
+    describe(Console(file=output), request.model_copy(update=more))
     return output.getvalue()
 
 
@@ -52,3 +52,10 @@ def test_nested_arguments_are_shown_whole_and_without_json() -> None:
 
 def test_a_graphs_question_is_shown_as_a_question() -> None:
     assert shown("interrupt", {"question": "Which seat?"}, rule="interrupt").startswith("The agent asks: Which seat?\n")
+
+
+def test_only_an_approver_sees_the_current_values() -> None:
+    current = {"address": "1 Secret Lane"}
+
+    assert "Secret Lane" in shown("move", {}, current=current)
+    assert "Secret Lane" not in shown("move", {}, current=current, requester="ada")
