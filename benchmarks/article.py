@@ -9,7 +9,6 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand import Call, StepContext, ToolRefused
-from countermand.saga.model.idempotency_keys import parse_key, saga_digest
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
 from countermand.tools.decorators import compensable
 from tests.support.plans import Plan, PlannedStep
@@ -19,9 +18,8 @@ TAKEN = "taken.example.com"
 
 _http: ContextVar[httpx2.AsyncClient] = ContextVar("world")
 
-_answered: dict[tuple[str, int], float] = {}
-"""When each step was last answered, by its saga's digest and its number."""
-"""When the provider answered each call, by idempotency key."""
+_answered: dict[str, float] = {}
+"""When the provider last answered at each path."""
 
 
 class Made(FrozenModel):
@@ -78,16 +76,15 @@ async def unregister(key: str, undo_key: str) -> None:
 
 async def _call(path: str, key: str, **body: JsonValue) -> str:
     answer = await _http.get().post(f"/{path}", json=body, headers={"Idempotency-Key": key})
-    if step := parse_key(key):
-        _answered[step.saga_digest, step.step_no] = perf_counter()
+    _answered[path] = perf_counter()
     if answer.is_client_error:
         raise ToolRefused(answer.text)
     return str(answer.raise_for_status().json().get("id", ""))
 
 
-def undo_ms(saga: str) -> float:
-    """The milliseconds from the provider's refusal of the third step to its answer to the last undo."""
-    return 1000 * (_answered[saga_digest(saga), 1] - _answered[saga_digest(saga), 3])
+def undo_ms() -> float:
+    """The milliseconds from the refusal of the third step to the last undo, in a saga that has just run alone."""
+    return 1000 * (_answered.pop("payments/void") - _answered.pop("dns/register"))
 
 
 # -- the same as tools -------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from statistics import median
 
 ROOT = Path(__file__).parents[1]
 PAGE, CHART = ROOT / "docs/concepts/performance.md", ROOT / "docs/images/performance.svg"
+RAW = ROOT / "build/benchmarks.jsonl"
 BEGIN, END = "<!-- `make bench` writes from here -->", "<!-- to here -->"
 PACKAGES = ("countermand", "temporalio", "temporalio-langgraph", "langgraph", "langchain", "fastmcp", "redis")
 
@@ -67,19 +68,21 @@ FIGURES = (
 Results = dict[Figure, list[float]]
 
 
-def measure(options: list[str]) -> Results:
+def measure(options: list[str], *, resume: bool) -> Results:
     """Run each benchmark once, and keep what it printed in ``build/benchmarks.jsonl``."""
-    commands = list(dict.fromkeys(figure.command for figure in FIGURES))
-    rounds: dict[str, dict[str, list[float]]] = {}
-    (ROOT / "build").mkdir(exist_ok=True)
-    with (ROOT / "build/benchmarks.jsonl").open("w", encoding="utf-8") as raw:
-        for number, command in enumerate(commands, start=1):
-            print(f"[{number}/{len(commands)}] {command}", file=sys.stderr)
-            program = [sys.executable, *f"benchmarks/{command}".split(), "--json", *options]
+    commands = {figure: " ".join([figure.command, *options]) for figure in FIGURES}
+    RAW.parent.mkdir(exist_ok=True)
+    with RAW.open("a+" if resume else "w+", encoding="utf-8") as raw:
+        raw.seek(0)
+        rounds = {printed["command"]: printed["rounds"] for printed in map(json.loads, raw)}
+        left = [command for command in dict.fromkeys(commands.values()) if command not in rounds]
+        for number, command in enumerate(left, start=1):
+            print(f"[{number}/{len(left)}] {command}", file=sys.stderr)
+            program = [sys.executable, *f"benchmarks/{command}".split(), "--json"]
             printed = json.loads(subprocess.check_output(program, cwd=ROOT))  # noqa: S603 - our own scripts
             print(json.dumps({"command": command, **printed}), file=raw, flush=True)
             rounds[command] = printed["rounds"]
-    return {figure: rounds[figure.command][figure.key] for figure in FIGURES}
+    return {figure: rounds[command][figure.key] for figure, command in commands.items()}
 
 
 def table(results: Results) -> str:
@@ -133,8 +136,10 @@ def main() -> None:
     """Measure and publish."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true", help="run shorter rounds")
-    options = ["--quick"] if parser.parse_args().quick else []
-    results = measure(options)
+    parser.add_argument("--resume", action="store_true", help="keep the results of a run that was interrupted")
+    arguments = parser.parse_args()
+    options = ["--quick"] if arguments.quick else []
+    results = measure(options, resume=arguments.resume)
     publish(results, options)
     print(table(results))
 

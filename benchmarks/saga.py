@@ -89,7 +89,7 @@ class Contender:
         self.last = self._new_id()
         took = await _timed(self.run(self.last))
         if self.client is not None:
-            self.undo.append(undo_ms(self.last))
+            self.undo.append(undo_ms())
         return took
 
     async def crowd(self, sagas: int) -> float:
