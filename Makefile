@@ -185,7 +185,7 @@ freeze: $(DEV) ## record the histories, databases and bundles of a new release: 
 	$(BIN)/python -m tests.integration.compatibility.record \
 		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.6))
 
-bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (70 minutes, on an idle machine)
+bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (50 minutes, on an idle machine)
 	$(BIN)/python benchmarks/report.py
 
 $(DOCS): requirements/docs.txt $(RUN)
