@@ -2,6 +2,7 @@
 
 Each contender in ``contenders/`` follows its library's documentation, in its own environment with pinned versions. The
 judge is the ledger of the simulated providers. Without arguments, this updates ``docs/concepts/rivals.md``.
+If a contender could not be judged or timed, the page stays as it is, and the exit code is 1.
 """
 
 import argparse
@@ -155,6 +156,11 @@ async def compare(names: list[str]) -> dict[str, Result]:
     return {name: Result.of(CONTENDERS[name], verdicts[name], speeds.get(name)) for name in names}
 
 
+def is_complete(result: Result) -> bool:
+    """Whether a contender was judged under every fault, and timed."""
+    return result.p50_ms is not None and all(FAILED not in verdicts.values() for verdicts in result.verdicts.values())
+
+
 def main() -> None:
     """Run the comparison."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
@@ -164,12 +170,15 @@ def main() -> None:
     if unknown := sorted(set(options.contenders) - CONTENDERS.keys()):
         parser.error(f"no such contender: {', '.join(unknown)} (there are {', '.join(CONTENDERS)})")
     results = asyncio.run(compare(options.contenders or list(CONTENDERS)))
+    failed = [name for name, result in results.items() if not is_complete(result)]
     if options.json:
         print(json.dumps({name: asdict(result) for name, result in results.items()}))
-    elif options.contenders:
+    elif options.contenders or failed:
         print(tables(results.values()))
     else:
         write_page(results)
+    if failed:
+        raise SystemExit(f"the comparison has failed for {', '.join(failed)}: see the errors above")
 
 
 if __name__ == "__main__":

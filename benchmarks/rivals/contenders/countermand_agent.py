@@ -153,9 +153,12 @@ def _thread(order: str) -> RunnableConfig:
 @asynccontextmanager
 async def open_desk(folder: Path) -> AsyncGenerator[CountermandDesk]:
     """Open the checkpoints, and connect."""
-    if not (folder / KEY_FILE).exists():
-        create_development_key(folder)
-    settings = Settings(temporal_host=os.environ["TEMPORAL_HOST"], state_folder=folder, accept_plain_payloads=True)
+    # The faults share a namespace, and all processes of a namespace must use the same database.
+    shared = folder.with_name("countermand-state")
+    if not (shared / KEY_FILE).exists():
+        shared.mkdir(exist_ok=True)
+        create_development_key(shared)
+    settings = Settings(temporal_host=os.environ["TEMPORAL_HOST"], state_folder=shared, accept_plain_payloads=True)
     async with (
         AsyncSqliteSaver.from_conn_string(str(folder / "checkpoints.sqlite")) as checkpointer,
         # With a name of its own, this process does not continue the sagas of earlier faults.
