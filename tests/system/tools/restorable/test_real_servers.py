@@ -121,11 +121,12 @@ async def _concede(sagas: Countermand, report: SagaReport) -> list[Residual]:
         undecided = {ResidualStatus.CONFLICT, ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
         for residual in (residual for residual in report.residuals if residual.status in undecided):
             choice = ResidualAction.KEEP if residual.conflict else ResidualAction.DONE_BY_HAND
-            await decide(
-                client,
-                report.id,
-                ResidualDecision(step_no=residual.step_no, choice=choice, by="operator", reason="seen"),
+            # This operator leaves the effect at the server for the judge to see, so a probe still finds it.
+            decision = ResidualDecision(
+                step_no=residual.step_no, choice=choice, by="operator", reason="seen", despite_probe=True
             )
+            result = await decide(client, report.id, decision)
+            assert result.settled, result.detail
             decided.append(residual)
         report = await settled(client, await sagas.areport(report.id))
     return decided
