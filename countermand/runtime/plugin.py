@@ -12,7 +12,7 @@ from temporalio.client import Client
 from temporalio.client import Interceptor as ClientInterceptor
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Interceptor as WorkerInterceptor
-from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunner
+from temporalio.worker import ReplayerConfig, UnsandboxedWorkflowRunner, Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
@@ -28,6 +28,7 @@ from countermand.agents.models.prices import Prices
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.payloads.converter import data_converter
+from countermand.runtime.delayed_queries import WorkflowEvictor, evicting_runner
 from countermand.runtime.interceptors import (
     BlockedLoopWatchdog,
     EmptySignalAndUpdateFilter,
@@ -216,7 +217,11 @@ class CountermandPlugin(SimplePlugin):
             )
 
         config = super().configure_worker(config)
-        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"))
+        config["workflow_runner"] = evicting_runner(self._share_tool_modules(config.get("workflow_runner")))
+        config["unsandboxed_workflow_runner"] = evicting_runner(
+            config.get("unsandboxed_workflow_runner", UnsandboxedWorkflowRunner())
+        )
+        config["interceptors"] = [*config.get("interceptors", ()), WorkflowEvictor()]
 
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
@@ -260,6 +265,7 @@ class CountermandPlugin(SimplePlugin):
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 mark_as_shut_down(worker)
                 raise
+            WorkflowEvictor.attach_to(worker)
             stack.enter_context(self._watchdog.watching())
             await stack.enter_async_context(self.graphs.hosting(worker.client))
             await stack.enter_async_context(sweeping(worker.client, worker.task_queue))

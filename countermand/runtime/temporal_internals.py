@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from temporalio.bridge.proto.workflow_activation import WorkflowActivation
 from temporalio.common import VersioningBehavior
 from temporalio.service import ServiceClient
 from temporalio.worker import Worker, WorkflowInstanceDetails
@@ -42,6 +43,29 @@ def mark_as_shut_down(worker: Worker) -> None:
     is no alternative: it could take tasks while its tools are not connected.
     """
     worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def evict_workflow(worker: Worker, run_id: str) -> None:
+    """Drop a workflow from a worker's cache, before its next task. It may be called on any thread.
+
+    The only public way is to fail an activation, which would fail the query that is being answered.
+    """
+    worker._bridge_worker.request_workflow_eviction(run_id)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+# ``WorkflowInstance.activate`` is public, but its argument is a message of the SDK's core.
+
+Activation = WorkflowActivation
+
+
+def is_query(activation: Activation) -> bool:
+    """Whether an activation asks queries. Such an activation has no events."""
+    return any(job.HasField("query_workflow") for job in activation.jobs)
+
+
+def is_direct_query(activation: Activation) -> bool:
+    """Whether an activation is a query that has come by itself, and not along with a workflow task."""
+    return any(job.query_workflow.query_id == "legacy_query" for job in activation.jobs)
 
 
 # ``WorkflowInstanceDetails`` is public, but its field ``defn`` has the private class ``workflow._Definition``.

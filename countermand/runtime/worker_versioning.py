@@ -33,7 +33,6 @@ from temporalio.client import Client, WorkflowFailureError
 from temporalio.common import PinnedVersioningOverride, Priority, VersioningBehavior, WorkerDeploymentVersion
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import (
-    UnsandboxedWorkflowRunner,
     WorkerDeploymentConfig,
     WorkflowInstance,
     WorkflowInstanceDetails,
@@ -42,6 +41,7 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
+from countermand.runtime.delayed_queries import EvictingWorkflowRunner
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
 from countermand.saga.history.temporal_queries import StoredData, if_found, quoted
 from countermand.saga.model.ids import BATCH_TYPE
@@ -78,7 +78,7 @@ _REMIND_INTERVAL = 600.0
 _logger = logging.getLogger("countermand")
 
 
-class _AutoUpgradeWorkflowRunner(UnsandboxedWorkflowRunner):
+class _AutoUpgradeWorkflowRunner(EvictingWorkflowRunner):
     """A workflow runner that gives the long-lived workflows the versioning behaviour ``AUTO_UPGRADE``.
 
     ``workflow.defn`` can't declare it: Temporal rejects every task with a behaviour from a worker without a version.
