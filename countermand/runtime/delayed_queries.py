@@ -16,7 +16,6 @@ step 4 then replays it.
 """
 
 import dataclasses
-from collections.abc import Callable
 from typing import cast
 
 from temporalio.worker import (
@@ -54,8 +53,8 @@ class WorkflowEvictor(Interceptor):
         input.unsafe_extern_functions[_EVICT] = self._evict
 
     def _evict(self, run_id: str) -> None:
-        assert self._worker is not None, "a worker runs workflows only after the plugin has attached it"
-        evict_workflow(self._worker, run_id)
+        if self._worker is not None:
+            evict_workflow(self._worker, run_id)
 
 
 class EvictingWorkflowRunner(UnsandboxedWorkflowRunner):
@@ -63,8 +62,7 @@ class EvictingWorkflowRunner(UnsandboxedWorkflowRunner):
 
     @override
     def create_instance(self, det: WorkflowInstanceDetails) -> WorkflowInstance:
-        watched = _WatchedWorkflow(super().create_instance(det), lambda run_id: det.extern_functions[_EVICT](run_id))
-        return cast("WorkflowInstance", watched)
+        return cast("WorkflowInstance", _WatchedWorkflow(super().create_instance(det), det))
 
 
 def evicting_runner(runner: WorkflowRunner) -> WorkflowRunner:
@@ -79,9 +77,9 @@ def evicting_runner(runner: WorkflowRunner) -> WorkflowRunner:
 class _WatchedWorkflow:
     """A ``WorkflowInstance`` that passes everything on to another. That class's methods differ between SDK releases."""
 
-    def __init__(self, inner: WorkflowInstance, evict: Callable[[str], None]) -> None:
+    def __init__(self, inner: WorkflowInstance, details: WorkflowInstanceDetails) -> None:
         self._inner = inner
-        self._evict = evict
+        self._details = details
         # The last event for which code has run in a replay.
         self._replayed_up_to: int | None = None
 
@@ -98,5 +96,5 @@ class _WatchedWorkflow:
         if not is_query(activation):
             self._replayed_up_to = activation.history_length if activation.is_replaying else None
         elif is_direct_query(activation) and self._replayed_up_to == activation.history_length:
-            self._evict(activation.run_id)
+            self._details.extern_functions[_EVICT](activation.run_id)
         return self._inner.activate(activation)

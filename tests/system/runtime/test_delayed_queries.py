@@ -72,7 +72,7 @@ async def wait_for_event(handle: WorkflowHandle[Any, Any], attributes: str) -> N
     await until(has_event)
 
 
-@pytest.mark.parametrize("reminder", [Reminder, UnsandboxedReminder])
+@pytest.mark.parametrize("reminder", [Reminder, pytest.param(UnsandboxedReminder, marks=pytest.mark.gate)])
 async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
     temporal_local: Client, reminder: type[Reminder]
 ) -> None:
