@@ -590,8 +590,9 @@ class ResidualsWorkflow:
 
     def _residuals(self) -> tuple[Residual, ...]:
         """All that the saga has left. A step that was reopened replaces its earlier residual."""
-        own = {step.no for step in self._steps}
-        earlier = [residual for residual in self._start.left if residual.step_no not in own]
+        # After a reset, calls of two tools may have one number.
+        own = {(step.no, step.tool.name) for step in self._steps}
+        earlier = [residual for residual in self._start.left if (residual.step_no, residual.tool) not in own]
         return (*earlier, *residuals_of(self._steps))
 
     def _state(self) -> SagaState:

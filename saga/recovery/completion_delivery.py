@@ -55,8 +55,8 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions, StepContext
 from countermand.saga.pipeline.attempts import LateResult
-from countermand.saga.recovery.residuals_client import awaits_decision, hold
-from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga, read_saga
+from countermand.saga.recovery.residuals_client import reopen
+from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga
 
 DeliveryStatus = Literal["applied", "queued", "ignored", "reopened"]
 
@@ -409,19 +409,16 @@ def _extra_step(
 
 async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
     """Hand a corrected step of a saga that has ended to its residuals workflow, starting that if necessary."""
-    # A workflow that is still at work keeps its own list. A new one has to be told what operators have given up.
-    left = () if await awaits_decision(client, saga.id) else (await read_saga(client, saga.id)).residuals
     residuals = ResidualsInput(
         saga_id=saga.id,
         cause=RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
         steps=(step,),
-        left=left,
         # Once the step is resolved, the saga returns to the state that it has now.
         final_state=saga.residuals or saga.state,
         # A saga without a state has published no search attributes, so its server may lack them.
         options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
     )
-    await hold(client, residuals, task_queue=saga.task_queue)
+    await reopen(client, residuals, task_queue=saga.task_queue)
 
 
 def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) -> bool:

@@ -30,8 +30,8 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.saga.recovery.residuals_client import awaits_decision, hold
-from countermand.saga.recovery.saga_reader import RecordedSaga, list_saga_ids, read_recorded_saga, read_saga
+from countermand.saga.recovery.residuals_client import reopen
+from countermand.saga.recovery.saga_reader import RecordedSaga, list_saga_ids, read_recorded_saga
 from countermand.saga.recovery.terminated_saga import recover
 
 
@@ -452,13 +452,7 @@ async def repair(
     for saga_id, findings in sorted(to_hold.items()):
         saga = sagas.get(saga_id)
         residuals = residuals_of(saga_id, findings, saga).model_copy(update={"options": options})
-        if saga and not await awaits_decision(client, saga_id):
-            # A new workflow has to be told what the saga has left for good, such as a step that was given up.
-            now = await read_saga(client, saga_id)
-            reopened = {step.no for step in residuals.steps}
-            if left := tuple(residual for residual in now.residuals if residual.step_no not in reopened):
-                residuals = residuals.model_copy(update={"left": left, "final_state": now.state})
-        await hold(client, residuals, task_queue=saga.task_queue if saga else task_queue)
+        await reopen(client, residuals, task_queue=saga.task_queue if saga else task_queue)
     return RepairReport(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
 
 

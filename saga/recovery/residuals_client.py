@@ -6,13 +6,15 @@ response may still take effect, so its step is watched and rechecked for a while
 
 import asyncio
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType
 from temporalio.api.workflowservice.v1 import ResetWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFailedError
+from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.chain import AuditSigner
 from countermand.saga.audit.signatures import sign
@@ -25,16 +27,19 @@ from countermand.saga.execution.residuals_workflow import (
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.history.restore_markers import AFTER_BACKUP, RESTORED, after_backup, held_for_operator, was_held
 from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import if_found, read_start_input
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, only_watches
-from countermand.saga.recovery.saga_reader import read_residuals
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_residuals, read_saga
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 """The statuses of a workflow that was closed without running any more of its code."""
+
+_REOPEN = "countermand.reopen"
 
 
 class NoSuchResidual(CountermandError):
@@ -46,15 +51,9 @@ class ResidualsUnresponsive(CountermandError):
 
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
-    """Add steps to a saga's residuals workflow, starting it if it is not running."""
-    # ``slim`` drops large arguments and results, which the undos then read from the histories.
-    steps = slim(residuals.steps)
+    """Add steps to a saga's residuals workflow, starting it if it is not running. See also ``reopen``."""
     was_restored = await was_held(client, residuals.saga_id)
-    if was_restored:
-        # After a restore, only an operator may start an undo, whatever is learned about the steps.
-        real_steps = [held_for_operator(step) for step in steps if step.tool != AFTER_BACKUP.name]
-        # The placeholder for what the saga did after the backup keeps the rollback from ending by itself.
-        steps = (*real_steps, after_backup(steps[0].call))
+    steps = _as_held(residuals.steps, was_restored=was_restored)
     # A new workflow gets the steps as its input, and a running workflow gets them as the signal.
     await client.start_workflow(
         ResidualsWorkflow.run,
@@ -62,9 +61,53 @@ async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) ->
         id=f"{RESIDUALS}{residuals.saga_id}",
         task_queue=task_queue,
         memo={RESTORED: True} if was_restored else None,
-        start_signal="countermand.reopen",
+        start_signal=_REOPEN,
         start_signal_args=[steps],
     )
+
+
+async def reopen(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
+    """Hold steps of a saga that has ended, and keep listing what else it has left.
+
+    Say an operator has given up step 1, and the refund of step 2 fails later. Once that refund is repeated, the saga
+    must still list step 1, and not count as ``compensated``.
+    """
+    saga_id = residuals.saga_id
+    await resume_residuals(client, saga_id)
+    # A running workflow keeps its own list. Only the signal can tell that it runs, since it may end at any moment.
+    if await _add_to_running(client, residuals):
+        return
+
+    with suppress(SagaNotFound):
+        before = await read_saga(client, saga_id)
+        reopened = {(step.no, step.tool) for step in residuals.steps}
+        if left := tuple(one for one in before.residuals if (one.step_no, one.tool) not in reopened):
+            residuals = residuals.model_copy(update={"left": left, "final_state": before.state})
+    await hold(client, residuals, task_queue=task_queue)
+
+
+async def _add_to_running(client: Client, residuals: ResidualsInput) -> bool:
+    """Send steps to a saga's residuals workflow. Returns False if none is running."""
+    steps = _as_held(residuals.steps, was_restored=await was_held(client, residuals.saga_id))
+    try:
+        await client.get_workflow_handle(f"{RESIDUALS}{residuals.saga_id}").signal(_REOPEN, steps)
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return False
+    return True
+
+
+def _as_held(steps: Sequence[RecordedStep], *, was_restored: bool) -> tuple[RecordedStep, ...]:
+    """Return steps in the form in which the residuals workflow gets them."""
+    # ``slim`` drops large arguments and results, which the undos then read from the histories.
+    slimmed = slim(steps)
+    if not was_restored:
+        return slimmed
+    # After a restore, only an operator may start an undo, whatever is learned about the steps.
+    real_steps = [held_for_operator(step) for step in slimmed if step.tool != AFTER_BACKUP.name]
+    # The placeholder for what the saga did after the backup keeps the rollback from ending by itself.
+    return (*real_steps, after_backup(slimmed[0].call))
 
 
 async def decide(

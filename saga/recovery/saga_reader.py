@@ -200,7 +200,7 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
     if not executions:
         return await _from_record(client, saga_id)
     state = _state_of(executions[-1])
-    report = await query_report(client, executions[-1].id) if queries else None
+    report = await _newest_report(client, executions[-1]) if queries else None
     # Without a worker to answer the query, the record still has the cause and the residuals. An open saga has none yet.
     if report is None and state is not None and state is not SagaState.OPEN:
         report = await _recorded_report(client, saga_id, state)
@@ -225,6 +225,15 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
         steps=tuple(_corrected_by(report, steps)),
         repeated=tuple(step for step in report.steps if step.repeated),
     )
+
+
+async def _newest_report(client: Client, newest: WorkflowExecution) -> SagaReport | None:
+    """The report of a saga's newest workflow; None if that takes a worker, and none responds."""
+    if newest.id.startswith(RESIDUALS) and newest.status is WorkflowExecutionStatus.COMPLETED:
+        handle = client.get_workflow_handle(newest.id, run_id=newest.run_id, result_type=ResidualsReport)
+        held: ResidualsReport = await handle.result()
+        return held.saga
+    return await query_report(client, newest.id)
 
 
 async def query_report(client: Client, workflow_id: str) -> SagaReport | None:

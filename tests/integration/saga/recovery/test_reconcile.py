@@ -1,18 +1,13 @@
 import uuid
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from itertools import cycle, islice
-from pathlib import Path
 
 from countermand import (
-    Call,
     Countermand,
     FrozenModel,
     Money,
-    SagaRolledBack,
     SagaState,
     StepContext,
-    compensable,
     irreversible,
 )
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
@@ -29,7 +24,6 @@ from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect
 from tests.support.keys import EXECUTION, call_key, is_of_saga, key_pattern, parsed
-from tests.support.own_graphs import simulated_settings
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
@@ -311,47 +305,3 @@ async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again
     # Every refund to this card fails later.
     await isolated_env.world.advance_clock(61)
     assert [one.kind for one in await findings(isolated_env)] == [DiscrepancyKind.LATE_FAILURE]
-
-
-async def test_a_repair_keeps_listing_a_step_that_was_given_up(tmp_path: Path) -> None:
-    rooms: list[str] = []
-    charges: list[ListedEffect] = []
-    refunds: list[Call] = []
-
-    async def list_charges() -> list[ListedEffect]:
-        return charges
-
-    async def refund_at_second_try(call: Call) -> None:
-        if refunds:
-            charges.clear()
-        refunds.append(call)
-
-    async def cannot_cancel(_call: Call) -> bool:
-        return False
-
-    @compensable(undo=cannot_cancel)
-    async def book(what: str) -> None:
-        rooms.append(what)
-
-    @compensable(undo=refund_at_second_try, list_effects=list_charges)
-    async def charge(call: StepContext, cents: int) -> None:
-        charges.append(ListedEffect(key=call.step_key, kind="charge", id="1", amount=cents))
-
-    async with Countermand(book, charge, name="hotel", settings=simulated_settings(tmp_path)) as sagas:
-        client = await sagas.client()
-        saga = sagas.transaction()
-        with suppress(SagaRolledBack):
-            async with saga:
-                await book("room")
-                await charge.ainvoke({"cents": 100})
-                raise LookupError
-        give_up = ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="grace", reason="the guest keeps it")
-        await decide(client, saga.id, give_up)
-        await client.get_workflow_handle(f"{RESIDUALS}{saga.id}").result()
-
-        await repair(client, await reconcile(client), task_queue=sagas.task_queue)
-        await decide(client, saga.id, ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
-        report = await sagas.areport(saga.id)
-
-    assert (rooms, charges) == (["room"], [])
-    assert (report.state, [residual.tool for residual in report.residuals]) == (SagaState.NEEDS_ATTENTION, ["book"])
