@@ -1,18 +1,16 @@
-"""Keeps a delayed query from corrupting a workflow's history.
+"""Keeps a delayed query from corrupting a cached workflow.
 
-This works around a race between Temporal's server (1.31) and its SDK (1.38), which affects any workflow:
+This works around a race between Temporal's server (1.31) and its SDK (1.38), which affects any workflow. A query waits
+while the workers are down, busy or throttled. Its worker then gets the history as it is by now, with events that no
+workflow task has delivered, and applies them to the workflow in its cache. Two things can follow:
 
-1. A query of an idle workflow waits, because the workers are down, busy or throttled.
-2. A timer fires, so a workflow task waits too. Then an update arrives.
-3. A worker takes the query, and gets the history as it is now. It runs the timer's code, although no task has started,
-   and keeps the resulting commands in its cache.
-4. The worker takes the task. It runs the update's handler, and sends the timer's commands ahead of the handler's.
+- A timer has fired. Its code runs early, and sends its commands ahead of those of an update in the same task. A replay
+  handles the update first, and so fails with a nondeterminism error, every time.
+- An update has scheduled a task, and is then rejected. Temporal discards that task, and gives its event's id to the
+  next event. The worker skips that one, so a saga may never notice that its lease has run out.
 
-A replay handles the update first, and so fails with a nondeterminism error, every time. The code of step 3 also sees
-the previous task's time in ``workflow.now()``, which a replay does not.
-
-So a workflow that has run ahead of its tasks is evicted from the worker's cache, along with those commands. The task of
-step 4 then replays it.
+So a workflow that has got events from a query is evicted from the cache, and its next task replays it. The price is
+that an idle workflow which is not in the cache is replayed for each query.
 """
 
 import dataclasses
@@ -58,7 +56,7 @@ class WorkflowEvictor(Interceptor):
 
 
 class EvictingWorkflowRunner(UnsandboxedWorkflowRunner):
-    """A workflow runner that evicts a workflow after a query has made it run ahead of its tasks."""
+    """A workflow runner that evicts a workflow after it has got events from a query."""
 
     @override
     def create_instance(self, det: WorkflowInstanceDetails) -> WorkflowInstance:
@@ -80,21 +78,16 @@ class _WatchedWorkflow:
     def __init__(self, inner: WorkflowInstance, details: WorkflowInstanceDetails) -> None:
         self._inner = inner
         self._details = details
-        # The last event for which code has run in a replay.
-        self._replayed_up_to: int | None = None
+        # The history's length at the last task that this worker has run, unless events were replayed since.
+        self._length_at_task: int | None = None
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._inner, name)
 
     def activate(self, activation: Activation) -> object:
-        """Run the workflow's code for a batch of events, or answer a query.
-
-        Code runs at the start of a task, and the task's commands follow in the history. So if a query's history ends
-        where code was replayed, that code may have run ahead. Or its task had no commands; the eviction then only costs
-        a replay.
-        """
+        """Run the workflow's code for a batch of events, or answer a query."""
         if not is_query(activation):
-            self._replayed_up_to = activation.history_length if activation.is_replaying else None
-        elif is_direct_query(activation) and self._replayed_up_to == activation.history_length:
+            self._length_at_task = None if activation.is_replaying else activation.history_length
+        elif is_direct_query(activation) and activation.history_length != self._length_at_task:
             self._details.extern_functions[_EVICT](activation.run_id)
         return self._inner.activate(activation)

@@ -98,15 +98,17 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
     assert min(slept) >= PAUSE.total_seconds()
 
 
-async def test_other_queries_leave_a_workflow_in_the_cache(temporal_local: Client) -> None:
+async def test_a_workflow_stays_in_the_cache_only_if_a_task_has_loaded_it(temporal_local: Client) -> None:
     queue = f"idle-{uuid.uuid4().hex}"
     handle = await temporal_local.start_workflow(Idle.run, id=queue, task_queue=queue)
 
-    # The first worker runs the workflow's task, and the second replays it for a query.
-    for workers in (1, 2):
+    async def loads_after_three_queries() -> int:
         async with Worker(temporal_local, task_queue=queue, workflows=[Idle]):
             for _ in range(3):
                 await handle.query(Idle.ping)
-        assert loads[queue] == workers
+        return loads.pop(queue)
 
+    # The first worker runs the workflow's task. The second has only the queries' histories, which it can't trust.
+    assert await loads_after_three_queries() == 1
+    assert await loads_after_three_queries() == 3
     await handle.terminate()
