@@ -156,6 +156,7 @@ class ResidualsInput(FrozenModel):
     left: tuple[Residual, ...] = Field(
         default=(), description="What the saga has left for good before these steps were reopened. It is only listed."
     )
+    is_reopened: bool = Field(default=False, description="Whether the saga had ended, so that it has other steps too.")
     options: SagaOptions = SagaOptions()
 
 
@@ -465,6 +466,9 @@ class ResidualsWorkflow:
 
     def _is_intact(self) -> bool:
         """Whether a step that can't be undone has stopped the saga, and no other was undone. It can then commit."""
+        if self._start.is_reopened and self._start.final_state is not SagaState.COMMITTED:
+            # The saga's other steps may have been undone or given up.
+            return False
         if self._revoked or any(step.call.is_extra_effect and step.is_residual for step in self._held):
             return False
         if any(step.undo.holds_saga for step in self._held):

@@ -83,7 +83,7 @@ async def reopen(client: Client, residuals: ResidualsInput, *, task_queue: str) 
         reopened = {(step.no, step.tool) for step in residuals.steps}
         if left := tuple(one for one in before.residuals if (one.step_no, one.tool) not in reopened):
             residuals = residuals.model_copy(update={"left": left, "final_state": before.state})
-    await hold(client, residuals, task_queue=task_queue)
+    await hold(client, residuals.model_copy(update={"is_reopened": True}), task_queue=task_queue)
 
 
 async def _add_to_running(client: Client, residuals: ResidualsInput) -> bool:
