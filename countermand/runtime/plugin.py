@@ -28,11 +28,11 @@ from countermand.agents.models.prices import Prices
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.payloads.converter import data_converter
-from countermand.runtime.delayed_queries import WorkflowEvictor, evicting_runner
 from countermand.runtime.interceptors import (
     BlockedLoopWatchdog,
     EmptySignalAndUpdateFilter,
 )
+from countermand.runtime.safe_replays import WorkflowEvictor, replay_safe_runner
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
 from countermand.runtime.worker_versioning import upgrading_runner
 from countermand.saga.audit.log import AuditLog
@@ -217,8 +217,8 @@ class CountermandPlugin(SimplePlugin):
             )
 
         config = super().configure_worker(config)
-        config["workflow_runner"] = evicting_runner(self._share_tool_modules(config.get("workflow_runner")))
-        config["unsandboxed_workflow_runner"] = evicting_runner(
+        config["workflow_runner"] = replay_safe_runner(self._share_tool_modules(config.get("workflow_runner")))
+        config["unsandboxed_workflow_runner"] = replay_safe_runner(
             config.get("unsandboxed_workflow_runner", UnsandboxedWorkflowRunner())
         )
         config["interceptors"] = [*config.get("interceptors", ()), WorkflowEvictor()]

@@ -11,6 +11,8 @@ from functools import partial
 from typing import Any
 
 from temporalio.bridge.proto.workflow_activation import WorkflowActivation
+from temporalio.bridge.proto.workflow_commands import SetPatchMarker, WorkflowCommand
+from temporalio.bridge.proto.workflow_completion import WorkflowActivationCompletion
 from temporalio.common import VersioningBehavior
 from temporalio.service import ServiceClient
 from temporalio.worker import Worker, WorkflowInstanceDetails
@@ -53,9 +55,10 @@ def evict_workflow(worker: Worker, run_id: str) -> None:
     worker._bridge_worker.request_workflow_eviction(run_id)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-# ``WorkflowInstance.activate`` is public, but its argument is a message of the SDK's core.
+# ``WorkflowInstance.activate`` is public, but its argument and its result are messages of the SDK's core.
 
 Activation = WorkflowActivation
+Completion = WorkflowActivationCompletion
 
 
 def is_query(activation: Activation) -> bool:
@@ -66,6 +69,20 @@ def is_query(activation: Activation) -> bool:
 def is_direct_query(activation: Activation) -> bool:
     """Whether an activation is a query that has come by itself, and not along with a workflow task."""
     return any(job.query_workflow.query_id == "legacy_query" for job in activation.jobs)
+
+
+def accepts_update(completion: Completion) -> bool:
+    """Whether a completion accepts an update."""
+    return any(command.update_response.HasField("accepted") for command in completion.successful.commands)
+
+
+def prepend_marker(completion: Completion, name: str) -> None:
+    """Put the marker of a deprecated patch ahead of a completion's commands. A replay passes over such a marker.
+
+    ``workflow.deprecate_patch`` writes the same marker, but no code can call it before an update is accepted.
+    """
+    marker = WorkflowCommand(set_patch_marker=SetPatchMarker(patch_id=name, deprecated=True))
+    completion.successful.commands.insert(0, marker)
 
 
 # ``WorkflowInstanceDetails`` is public, but its field ``defn`` has the private class ``workflow._Definition``.

@@ -41,7 +41,7 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.runtime.delayed_queries import EvictingWorkflowRunner
+from countermand.runtime.safe_replays import ReplaySafeWorkflowRunner
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
 from countermand.saga.history.temporal_queries import StoredData, if_found, quoted
 from countermand.saga.model.ids import BATCH_TYPE
@@ -78,7 +78,7 @@ _REMIND_INTERVAL = 600.0
 _logger = logging.getLogger("countermand")
 
 
-class _AutoUpgradeWorkflowRunner(EvictingWorkflowRunner):
+class _AutoUpgradeWorkflowRunner(ReplaySafeWorkflowRunner):
     """A workflow runner that gives the long-lived workflows the versioning behaviour ``AUTO_UPGRADE``.
 
     ``workflow.defn`` can't declare it: Temporal rejects every task with a behaviour from a worker without a version.

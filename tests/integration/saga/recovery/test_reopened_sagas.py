@@ -175,7 +175,7 @@ async def test_a_saga_that_was_rolled_back_is_not_accepted_for_an_orphaned_mail(
         with suppress(SagaRolledBack):
             async with saga:
                 await charge.ainvoke({})
-                unrecorded = call_key_of(charges[0].model_copy(update={"step_no": 2}))
+                unrecorded = call_key_of(charges[0].model_copy(update={"step_no": 2}).step_id)
                 mails.append(ListedEffect(key=unrecorded, kind="mail", id="1"))
                 raise LookupError
         await repair_all(await sagas.client(), sagas.task_queue)

@@ -1,4 +1,4 @@
-"""Queries that wait for a worker while their workflow's timer fires: see ``runtime/delayed_queries.py``."""
+"""The faults of Temporal that ``runtime/safe_replays.py`` works around."""
 
 import asyncio
 import uuid
@@ -65,6 +65,36 @@ class Idle:
         return
 
 
+@workflow.defn
+class Inbox:
+    """Its timer and its signal need no command. The update's command depends on what has come before it."""
+
+    def __init__(self) -> None:
+        self._is_due = False
+        self._is_read = False
+
+    @workflow.run
+    async def run(self, pause: float) -> None:
+        if pause:
+            await workflow.sleep(pause)
+        self._is_due = True
+        await workflow.wait_condition(lambda: self._is_read)
+
+    @workflow.signal
+    def nudge(self) -> None:
+        return
+
+    @workflow.update
+    def read(self) -> None:
+        if self._is_due:
+            workflow.upsert_memo({"was_due": True})
+        self._is_read = True
+
+    @workflow.query
+    def is_due(self) -> bool:
+        return self._is_due
+
+
 async def wait_for_event(handle: WorkflowHandle[Any, Any], attributes: str) -> None:
     async def has_event() -> bool:
         return any(event.HasField(attributes) for event in (await handle.fetch_history()).events)  # pyright: ignore[reportArgumentType]
@@ -96,6 +126,26 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
             await handle.fetch_history()
         )
     assert min(slept) >= PAUSE.total_seconds()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("pause", [0, 2], ids=["its first task", "a timer's task"])
+async def test_a_new_worker_takes_an_update_after_a_task_without_commands(temporal_local: Client, pause: float) -> None:
+    queue = f"inbox-{uuid.uuid4().hex}"
+    async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
+        handle = await temporal_local.start_workflow(Inbox.run, pause, id=queue, task_queue=queue)
+        if pause:
+            # A task is merged only if the one before it had no commands either.
+            await wait_for_event(handle, "timer_started_event_attributes")
+            await handle.signal(Inbox.nudge)
+        await until(lambda: handle.query(Inbox.is_due))
+
+    async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
+        await handle.execute_update(Inbox.read)
+        await handle.result()
+
+    replayer = Replayer(workflows=[Inbox], data_converter=temporal_local.data_converter)
+    await replayer.replay_workflow(await handle.fetch_history())
 
 
 async def test_a_workflow_stays_in_the_cache_only_if_a_task_has_loaded_it(temporal_local: Client) -> None:

@@ -1,8 +1,10 @@
-"""Keeps a delayed query from corrupting a cached workflow.
+"""A workflow runner that works around two faults of Temporal, which make a workflow differ from its own replay.
 
-This works around a race between Temporal's server (1.31) and its SDK (1.38), which affects any workflow. A query waits
-while the workers are down, busy or throttled. Its worker then gets the history as it is by now, with events that no
-workflow task has delivered, and applies them to the workflow in its cache. Two things can follow:
+Both were seen with server 1.31 and SDK 1.38, and affect any workflow. ``tests/system/runtime/test_safe_replays.py``
+provokes them.
+
+**A delayed query.** A query waits while the workers are down, busy or throttled. Its worker then gets the history as it
+is by now, with events that no workflow task has delivered, and applies them to the workflow in its cache:
 
 - A timer has fired. Its code runs early, and sends its commands ahead of those of an update in the same task. A replay
   handles the update first, and so fails with a nondeterminism error, every time.
@@ -11,6 +13,12 @@ workflow task has delivered, and applies them to the workflow in its cache. Two 
 
 So a workflow that has got events from a query is evicted from the cache, and its next task replays it. The price is
 that an idle workflow which is not in the cache is replayed for each query.
+
+**Merged tasks** (temporalio/sdk-rust#1146). A task delivers an activity's result, and has no commands. The next task
+brings an update to a worker that has to replay the workflow. That worker takes both tasks for one, and handles the
+update before the result. A later replay separates them, but only if the task's first event accepts the update.
+
+So such a task gets a marker as its first event. Every replay then merges the tasks as that worker has.
 """
 
 import dataclasses
@@ -28,9 +36,20 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.runtime.temporal_internals import Activation, evict_workflow, is_direct_query, is_query
+from countermand.runtime.temporal_internals import (
+    Activation,
+    Completion,
+    accepts_update,
+    evict_workflow,
+    is_direct_query,
+    is_query,
+    prepend_marker,
+)
 
 _EVICT = "countermand.evict_workflow"
+
+_FIRST_TASK_STARTED = 3
+"""The history's length when a new workflow's first task starts."""
 
 
 class WorkflowEvictor(Interceptor):
@@ -55,20 +74,20 @@ class WorkflowEvictor(Interceptor):
             evict_workflow(self._worker, run_id)
 
 
-class EvictingWorkflowRunner(UnsandboxedWorkflowRunner):
-    """A workflow runner that evicts a workflow after it has got events from a query."""
+class ReplaySafeWorkflowRunner(UnsandboxedWorkflowRunner):
+    """The SDK's own workflow runner, with the two workarounds."""
 
     @override
     def create_instance(self, det: WorkflowInstanceDetails) -> WorkflowInstance:
         return cast("WorkflowInstance", _WatchedWorkflow(super().create_instance(det), det))
 
 
-def evicting_runner(runner: WorkflowRunner) -> WorkflowRunner:
-    """Return a runner that uses ``EvictingWorkflowRunner`` in place of the SDK's default. Any other runner is kept."""
+def replay_safe_runner(runner: WorkflowRunner) -> WorkflowRunner:
+    """Return a runner that uses ``ReplaySafeWorkflowRunner`` in place of the SDK's default. Any other is kept."""
     if type(runner) is UnsandboxedWorkflowRunner:
-        return EvictingWorkflowRunner()
+        return ReplaySafeWorkflowRunner()
     if isinstance(runner, SandboxedWorkflowRunner) and runner.runner_class is UnsandboxedWorkflowRunner:
-        return dataclasses.replace(runner, runner_class=EvictingWorkflowRunner)
+        return dataclasses.replace(runner, runner_class=ReplaySafeWorkflowRunner)
     return runner
 
 
@@ -84,10 +103,20 @@ class _WatchedWorkflow:
     def __getattr__(self, name: str) -> object:
         return getattr(self._inner, name)
 
-    def activate(self, activation: Activation) -> object:
+    def activate(self, activation: Activation) -> Completion:
         """Run the workflow's code for a batch of events, or answer a query."""
-        if not is_query(activation):
-            self._length_at_task = None if activation.is_replaying else activation.history_length
-        elif is_direct_query(activation) and activation.history_length != self._length_at_task:
-            self._details.extern_functions[_EVICT](activation.run_id)
-        return self._inner.activate(activation)
+        if is_query(activation):
+            if is_direct_query(activation) and activation.history_length != self._length_at_task:
+                self._details.extern_functions[_EVICT](activation.run_id)
+            return self._inner.activate(activation)
+
+        completion = self._inner.activate(activation)
+        if self._may_merge_tasks(activation) and accepts_update(completion):
+            prepend_marker(completion, f"countermand.task-{activation.history_length}")
+        self._length_at_task = None if activation.is_replaying else activation.history_length
+        return completion
+
+    def _may_merge_tasks(self, activation: Activation) -> bool:
+        """Whether an activation ends a replay, and may have the events of an earlier task besides its own."""
+        ends_replay = self._length_at_task is None and not activation.is_replaying
+        return ends_replay and len(activation.jobs) > 1 and activation.history_length > _FIRST_TASK_STARTED
