@@ -11,7 +11,7 @@ from countermand import Call, Countermand, SagaRolledBack, SagaState, StepContex
 from countermand.cli.options.sagas import temporal_client
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import RESIDUALS
+from countermand.saga.model.ids import RESIDUALS, StepId
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.reconcile import reconcile, repair
 from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
@@ -175,7 +175,7 @@ async def test_a_saga_that_was_rolled_back_is_not_accepted_for_an_orphaned_mail(
         with suppress(SagaRolledBack):
             async with saga:
                 await charge.ainvoke({})
-                unrecorded = call_key_of(charges[0].model_copy(update={"step_no": 2}).step_id)
+                unrecorded = call_key_of(StepId(saga.id, charges[0].execution, step_no=2))
                 mails.append(ListedEffect(key=unrecorded, kind="mail", id="1"))
                 raise LookupError
         await repair_all(await sagas.client(), sagas.task_queue)
