@@ -217,10 +217,7 @@ class CountermandPlugin(SimplePlugin):
             )
 
         config = super().configure_worker(config)
-        config["workflow_runner"] = replay_safe_runner(self._share_tool_modules(config.get("workflow_runner")))
-        config["unsandboxed_workflow_runner"] = replay_safe_runner(
-            config.get("unsandboxed_workflow_runner", UnsandboxedWorkflowRunner())
-        )
+        self._set_runners(config)
         config["interceptors"] = [*config.get("interceptors", ()), WorkflowEvictor()]
 
         deployment = config.get("deployment_config")
@@ -235,8 +232,14 @@ class CountermandPlugin(SimplePlugin):
     @override
     def configure_replayer(self, config: ReplayerConfig) -> ReplayerConfig:
         config = super().configure_replayer(config)
-        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"))
+        self._set_runners(config)
         return config
+
+    def _set_runners(self, config: WorkerConfig | ReplayerConfig) -> None:
+        """Give a worker or a replayer the same workflow runners."""
+        config["workflow_runner"] = replay_safe_runner(self._share_tool_modules(config.get("workflow_runner")))
+        unsandboxed = config.get("unsandboxed_workflow_runner", UnsandboxedWorkflowRunner())
+        config["unsandboxed_workflow_runner"] = replay_safe_runner(unsandboxed)
 
     def _share_tool_modules(self, runner: WorkflowRunner | None) -> WorkflowRunner:
         """Pass the modules that declare the tools, and those of their models, through the sandbox."""

@@ -18,7 +18,8 @@ that an idle workflow which is not in the cache is replayed for each query.
 brings an update to a worker that has to replay the workflow. That worker takes both tasks for one, and handles the
 update before the result. A later replay separates them, but only if the task's first event accepts the update.
 
-So such a task gets a marker as its first event. Every replay then merges the tasks as that worker has.
+So such a task gets a marker as its first event. Every replay then merges the tasks as that worker has. This misses a
+worker that still has the workflow in its cache, but has not run the first of the two tasks.
 """
 
 import dataclasses
@@ -41,6 +42,7 @@ from countermand.runtime.temporal_internals import (
     Completion,
     accepts_update,
     evict_workflow,
+    has_recorded_marker,
     is_direct_query,
     is_query,
     prepend_marker,
@@ -111,8 +113,11 @@ class _WatchedWorkflow:
             return self._inner.activate(activation)
 
         completion = self._inner.activate(activation)
-        if self._may_merge_tasks(activation) and accepts_update(completion):
-            prepend_marker(completion, f"countermand.task-{activation.history_length}")
+        marker = f"countermand.task-{activation.history_length}"
+        needs_marker = self._may_merge_tasks(activation) and accepts_update(completion)
+        # A replay repeats the marker, because its name counts towards the size limit of ``TemporalChangeVersion``.
+        if needs_marker or has_recorded_marker(activation, marker):
+            prepend_marker(completion, marker)
         self._length_at_task = None if activation.is_replaying else activation.history_length
         return completion
 

@@ -71,6 +71,11 @@ def is_direct_query(activation: Activation) -> bool:
     return any(job.query_workflow.query_id == "legacy_query" for job in activation.jobs)
 
 
+def has_recorded_marker(activation: Activation, name: str) -> bool:
+    """Whether a replayed activation's task has recorded the marker of this patch."""
+    return any(job.notify_has_patch.patch_id == name for job in activation.jobs)
+
+
 def accepts_update(completion: Completion) -> bool:
     """Whether a completion accepts an update."""
     return any(command.update_response.HasField("accepted") for command in completion.successful.commands)

@@ -12,6 +12,7 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Replayer, Worker
 
 with workflow.unsafe.imports_passed_through():
+    from countermand import CountermandPlugin, Toolset
     from countermand.testing.servers import until
 
 PAUSE = timedelta(seconds=5)
@@ -85,7 +86,9 @@ class Inbox:
         return
 
     @workflow.update
-    def read(self) -> None:
+    def read(self, patch: str) -> None:
+        if patch:
+            workflow.patched(patch)
         if self._is_due:
             workflow.upsert_memo({"was_due": True})
         self._is_read = True
@@ -129,8 +132,17 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("pause", [0, 2], ids=["its first task", "a timer's task"])
-async def test_a_new_worker_takes_an_update_after_a_task_without_commands(temporal_local: Client, pause: float) -> None:
+@pytest.mark.parametrize(
+    ("pause", "patch"),
+    [
+        pytest.param(0, "", id="its first task"),
+        pytest.param(2, "", id="a timer's task"),
+        pytest.param(0, "x" * 2030, id="with patches that fit their attribute only without the marker"),
+    ],
+)
+async def test_a_new_worker_takes_an_update_after_a_task_without_commands(
+    temporal_local: Client, pause: float, patch: str
+) -> None:
     queue = f"inbox-{uuid.uuid4().hex}"
     async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
         handle = await temporal_local.start_workflow(Inbox.run, pause, id=queue, task_queue=queue)
@@ -141,10 +153,10 @@ async def test_a_new_worker_takes_an_update_after_a_task_without_commands(tempor
         await until(lambda: handle.query(Inbox.is_due))
 
     async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
-        await handle.execute_update(Inbox.read)
+        await handle.execute_update(Inbox.read, patch)
         await handle.result()
 
-    replayer = Replayer(workflows=[Inbox], data_converter=temporal_local.data_converter)
+    replayer = Replayer(workflows=[Inbox], plugins=[CountermandPlugin(Toolset())])
     await replayer.replay_workflow(await handle.fetch_history())
 
 
