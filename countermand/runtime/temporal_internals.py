@@ -86,8 +86,10 @@ def prepend_marker(completion: Completion, name: str) -> None:
 
     ``workflow.deprecate_patch`` writes the same marker, but no code can call it before an update is accepted.
     """
-    marker = WorkflowCommand(set_patch_marker=SetPatchMarker(patch_id=name, deprecated=True))
-    completion.successful.commands.insert(0, marker)
+    # A command would turn a failed completion into a successful one.
+    if completion.HasField("successful"):
+        marker = WorkflowCommand(set_patch_marker=SetPatchMarker(patch_id=name, deprecated=True))
+        completion.successful.commands.insert(0, marker)
 
 
 # ``WorkflowInstanceDetails`` is public, but its field ``defn`` has the private class ``workflow._Definition``.

@@ -17,8 +17,10 @@ from typing_extensions import override
 from countermand.runtime import temporal_internals
 from countermand.runtime.temporal_internals import (
     METADATA_QUERY,
+    Completion,
     mark_as_shut_down,
     name_in_sandbox,
+    prepend_marker,
     with_versioning_behavior,
     workflow_type_of,
 )
@@ -85,6 +87,15 @@ def test_a_runner_can_read_a_workflows_type_and_change_its_versioning_behavior()
     assert workflow_type_of(changed) == "Example"
     assert changed.defn.versioning_behavior is VersioningBehavior.AUTO_UPGRADE
     assert details.defn.versioning_behavior is not VersioningBehavior.AUTO_UPGRADE
+
+
+def test_a_marker_does_not_hide_a_failure() -> None:
+    completion = Completion()
+    completion.failed.failure.message = "a bug in the workflow"
+
+    prepend_marker(completion, "marker")
+
+    assert completion.failed.failure.message == "a bug in the workflow"
 
 
 def test_no_other_module_uses_a_private_name_of_the_sdk() -> None:
