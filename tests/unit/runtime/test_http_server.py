@@ -47,7 +47,9 @@ async def test_a_server_that_is_cancelled_while_it_starts_reports_no_failure(
 
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+    # The workers of other tests' fixtures may still run in this process.
+    own = [record for record in caplog.records if not record.name.startswith(("temporalio", "countermand"))]
+    assert [record for record in own if record.levelno >= logging.WARNING] == []
 
 
 def test_it_listens_on_loopback_by_default() -> None:
