@@ -17,6 +17,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
+from countermand.agents.batch.state import BatchSettings
 from tests.compose.stack import TRIP, Stack, eventually
 from tests.support.servers.redis_servers import free_port
 from tests.unit.deploy.test_compose import ROOT, metrics_of_the_dashboard
@@ -28,6 +29,7 @@ DRAINAGE_SECONDS = 20
 LONGEST_TURN_SECONDS = 45
 """It includes the restart of the page."""
 BATCH = 100
+CONCURRENCY: int = BatchSettings.model_fields["concurrency"].default
 GUIDE = (ROOT / "docs" / "guides" / "backups.md").read_text("utf-8")
 
 
@@ -77,14 +79,25 @@ async def test_a_release_under_a_batch_rolls_no_order_back(stack: Stack) -> None
     stack.edit('RELEASE = "first"', 'RELEASE = "second"')
     cities = [f"Town{number:03}" for number in range(BATCH)]
     lines = "\n".join(json.dumps({"text": city}) for city in cities)
-    old = stack.workers()
+    old, old_page = stack.workers(), stack.page()
+    # A fast machine would finish the batch before the new build is active. These orders fill its slots until then.
+    held = cities[CONCURRENCY : 2 * CONCURRENCY]
+    for city in held:
+        await stack.provider("hold", what=f"hotel {city}")
 
     async def has_new_workers() -> bool:
         return bool(stack.workers() - old)
 
+    async def is_new_build_active() -> bool:
+        # A release replaces the page right after it has activated the build.
+        return stack.page() != old_page
+
     releasing = asyncio.create_task(asyncio.to_thread(stack.shell, RELEASE))
     await eventually(has_new_workers)
     await stack.api("batches", {"name": "towns.jsonl", "content": lines})
+    await eventually(is_new_build_active)
+    for city in held:
+        await stack.release(city)
     await releasing
 
     async def has_ended() -> bool:

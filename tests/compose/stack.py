@@ -64,6 +64,10 @@ class Stack:
         """The ids of the workers' containers."""
         return {*self.shell("docker compose ps --quiet worker").split()}
 
+    def page(self) -> str:
+        """The id of the page's container; empty while it is replaced."""
+        return self.shell("docker compose ps --quiet web").strip()
+
     def countermand(self, command: str, *, codes: tuple[int, ...] = (0,)) -> str:
         return self.shell(f"docker compose exec -T worker countermand {command}", codes=codes)
 
