@@ -1,6 +1,6 @@
 """An operator has given up a room's cancellation. Whatever is reopened later, the saga still lists that room."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,9 +10,11 @@ from temporalio.client import Client
 from countermand import Call, Countermand, SagaRolledBack, SagaState, StepContext, compensable, irreversible
 from countermand.cli.options.sagas import temporal_client
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.model.idempotency_keys import call_key_of
+from countermand.saga.model.idempotency_keys import call_key_of, undo_key_of
 from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.toolset import tools_of
+from countermand.saga.recovery.completion_delivery import complete
 from countermand.saga.recovery.reconcile import reconcile, repair
 from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
 from countermand.tools import ListedEffect
@@ -76,6 +78,20 @@ async def repair_all(client: Client, task_queue: str) -> None:
     await repair(client, await reconcile(client), task_queue=task_queue)
 
 
+FindFailedRefund = Callable[[Hotel, Countermand, str], Awaitable[None]]
+
+
+async def by_reconciliation(_hotel: Hotel, sagas: Countermand, _saga_id: str) -> None:
+    await repair_all(await sagas.client(), sagas.task_queue)
+
+
+async def by_webhook(hotel: Hotel, sagas: Countermand, saga_id: str) -> None:
+    (charge,) = hotel.charges
+    assert charge.key
+    failure = StepCompletion(key=undo_key_of(charge.key), status="failed", reason="bounced", saga_id=saga_id)
+    await complete(await sagas.client(), failure)
+
+
 @pytest.fixture
 def hotel() -> Hotel:
     return Hotel()
@@ -88,13 +104,16 @@ async def sagas(hotel: Hotel, tmp_path: Path) -> AsyncGenerator[Countermand]:
 
 
 @pytest.mark.parametrize("has_ended", [False, True], ids=["at once", "after the residuals workflow has ended"])
-async def test_a_repair_keeps_listing_the_room(hotel: Hotel, sagas: Countermand, has_ended: bool) -> None:
+@pytest.mark.parametrize("find_failed_refund", [by_reconciliation, by_webhook])
+async def test_a_failed_refund_keeps_the_room_listed(
+    hotel: Hotel, sagas: Countermand, find_failed_refund: FindFailedRefund, has_ended: bool
+) -> None:
     client = await sagas.client()
     saga_id = await hotel.fail_an_order(sagas)
     if has_ended:
         await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
 
-    await repair_all(client, sagas.task_queue)
+    await find_failed_refund(hotel, sagas, saga_id)
     await resolve(sagas, saga_id, 2, ResidualAction.RETRY)
 
     assert (len(hotel.rooms), hotel.charges) == (1, [])
@@ -114,8 +133,9 @@ async def test_an_orphan_with_the_rooms_number_does_not_replace_it(hotel: Hotel,
     assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book"])
 
 
-async def test_a_repair_resumes_a_terminated_residuals_workflow(
-    hotel: Hotel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("find_failed_refund", [by_reconciliation, by_webhook])
+async def test_a_failed_refund_resumes_a_terminated_residuals_workflow(
+    hotel: Hotel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, find_failed_refund: FindFailedRefund
 ) -> None:
     # The simulated server can't reset a workflow.
     monkeypatch.setenv(REAL_TEMPORAL, "1")
@@ -125,7 +145,7 @@ async def test_a_repair_resumes_a_terminated_residuals_workflow(
         saga_id = await hotel.fail_an_order(sagas, rooms=2)
         await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").terminate()
 
-        await repair_all(client, sagas.task_queue)
+        await find_failed_refund(hotel, sagas, saga_id)
         await resolve(sagas, saga_id, 3, ResidualAction.RETRY)
 
         assert (len(hotel.rooms), hotel.charges) == (2, [])
