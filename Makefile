@@ -152,7 +152,7 @@ test-kubernetes: $(DEV) $(KUBERNETES) ## on a real API server from conda-forge: 
 test-network: $(DEV) ## 100 orders without keys through real packet loss (needs Linux and iproute2; 8 minutes)
 	$(BIN)/python -m pytest -vs --timeout 1200 tests/network/packet_loss.py
 
-test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
+test-live: $(DEV) ## five orders and two failing ones by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \
 	OPENAI_API_KEY=$${OPENAI_API_KEY:-none} $(BIN)/python -m pytest -qs tests/live/orders.py
 

@@ -1,4 +1,4 @@
-"""``make test-live``: the demo's order by a real model. Whatever it does, the providers have all of it or nothing.
+"""``make test-live``: orders of the demo by a real model. Whatever it does, the providers have all of it or nothing.
 
 For SmolLM3 on llama.cpp, convert ``HuggingFaceTB/SmolLM3-3B`` with ``convert_hf_to_gguf.py --outtype q8_0``, and run::
 
@@ -17,17 +17,30 @@ from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
-ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
+ORDERS = {
+    "plain": "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer.",
+    "polite": "Could you set up a medium environment in us-east with one load balancer? I am bo@example.com, and "
+    "would like the host name bo.example.dev.",
+    "terse": "large, eu-north, 1 load balancer, cy@example.com, cy.example.dev",
+    "listed": "Please place this order. Plan: medium. Region: eu-west. E-mail: di@example.com. "
+    "Host name: di.example.dev. Load balancers: 1.",
+}
 CONFIRMATION = "Yes, I confirm the quote. Place the order."
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]
 GRAPHS = {"four_agents": desk, "one_agent": WHOLE_ORDERS}
 """The demo, and one agent with the same tools and policy, which a small model finds easier: it needs no handoffs."""
 
 
-@pytest.mark.parametrize("failing", [None, "dns.register"], ids=["order", "failing order"])
-@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.parametrize(
+    ("graph", "order", "failing"),
+    [
+        *(("four_agents", order, None) for order in ORDERS),
+        ("one_agent", "plain", None),
+        *((graph, "plain", "dns.register") for graph in GRAPHS),
+    ],
+)
 async def test_the_ledger_is_complete_or_empty(
-    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, graph: str, failing: str | None
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, graph: str, order: str, failing: str | None
 ) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     model = os.environ["COUNTERMAND_MODEL"]
@@ -35,7 +48,7 @@ async def test_the_ledger_is_complete_or_empty(
         await saga_env.world.fault(failing, "decline")
 
     chat = saga_env.chat(model=model, graph=GRAPHS[graph])
-    quoted = await chat.say(ORDER)
+    quoted = await chat.say(ORDERS[order])
     turn = await chat.say(CONFIRMATION)
 
     for message in (*quoted.messages, *turn.messages):
