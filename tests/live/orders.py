@@ -28,7 +28,7 @@ ORDERS = {
 CONFIRMATION = "Yes, I confirm the quote. Place the order."
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]
 GRAPHS = {"four_agents": desk, "one_agent": WHOLE_ORDERS}
-"""The demo, and one agent with the same tools and policy, which a small model finds easier: it needs no handoffs."""
+"""The demo, and one agent with the same tools and policy, which needs no handoffs."""
 
 
 @pytest.mark.parametrize(
