@@ -303,8 +303,8 @@ def test_a_missing_value_names_no_action(
     ("record", "options"),
     [
         ({"status": "shipped"}, {"refusals": [lambda call: call.result["status"] != "confirmed"]}),
-        (("Error: card declined", {"id": 1}), {}),
-        ({"status": "unpaid"}, {"success": lambda _: Unawaited()}),
+        pytest.param(("Error: card declined", {"id": 1}), {}, marks=pytest.mark.nightly),
+        pytest.param({"status": "unpaid"}, {"success": lambda _: Unawaited()}, marks=pytest.mark.nightly),
     ],
     ids=["it has moved on", "with an artifact", "an async check"],
 )
@@ -729,6 +729,7 @@ def test_an_undo_that_raises_stop_iteration_is_retried(sagas: Countermand) -> No
     assert not seats
 
 
+@pytest.mark.nightly
 def test_a_notice_names_an_update_although_all_its_responses_were_lost(sagas: Countermand) -> None:
     ticket = {"id": "7", "what": "open"}
 

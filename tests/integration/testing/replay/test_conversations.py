@@ -111,6 +111,7 @@ BUGS = {
 }
 
 
+@pytest.mark.nightly
 async def test_the_generated_tests_catch_each_bug(sagas: Countermand) -> None:
     hotel = Hotel()
     graph = sagas.wrap(hotel.agent())
