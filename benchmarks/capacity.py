@@ -99,7 +99,8 @@ async def locks(database: SharedDatabase, times: int) -> float:
 
 
 async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
-    async with application(folder) as (sagas, _):
+    plain = compensable(undo=undo_booking)(book)
+    async with application(folder, plain) as (sagas, _):
         client, figures = await sagas.client(), dict[str, object]()
 
         async def history_of(tool: Any) -> WorkflowHistory:  # noqa: ANN401 - a declared tool
@@ -108,7 +109,7 @@ async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
             await handle.result()
             return await handle.fetch_history()
 
-        history = await history_of(plain := compensable(undo=undo_booking)(book))
+        history = await history_of(plain)
         figures["one_write"] = load_of(history)
         MIX.writes = 3
         figures["three_writes"] = load_of(await history_of(plain))

@@ -39,7 +39,7 @@ async def route(state: Countdown) -> str:
 
 
 async def measure(folder: Path, *, rounds: int) -> dict[str, object]:
-    async with application(folder) as (sagas, _):
+    async with application(folder, guarded_book) as (sagas, _):
         builder = StateGraph(Countdown).add_node(step).add_edge(START, "step").add_conditional_edges("step", route)
         graph: Any = sagas.wrap(builder.compile())
 

@@ -183,11 +183,12 @@ async def application(folder: Path, *tools: SagaTool) -> AsyncGenerator[tuple[Co
 
 
 async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any]:
-    async with application(folder) as (sagas, settings), AsyncExitStack() as stack:
+    guarded_book = compensable(undo=undo_booking)(book)
+    async with application(folder, guarded_book) as (sagas, settings), AsyncExitStack() as stack:
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
         client = await sagas.client()
-        guarded = sagas.wrap(build(think, tools_node(compensable(undo=undo_booking)(book))).compile(checkpointer=saver))
+        guarded = sagas.wrap(build(think, tools_node(guarded_book)).compile(checkpointer=saver))
 
         async def ours() -> object:
             result: Any = await guarded.ainvoke(START_STATE, new_thread())
