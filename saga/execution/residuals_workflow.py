@@ -156,7 +156,9 @@ class ResidualsInput(FrozenModel):
     left: tuple[Residual, ...] = Field(
         default=(), description="What the saga has left for good before these steps were reopened. It is only listed."
     )
-    is_reopened: bool = Field(default=False, description="Whether the saga had ended, so that it has other steps too.")
+    has_rolled_back_steps: bool = Field(
+        default=False, description="Whether steps were undone or given up before the saga was reopened."
+    )
     options: SagaOptions = SagaOptions()
 
 
@@ -466,22 +468,18 @@ class ResidualsWorkflow:
 
     def _is_intact(self) -> bool:
         """Whether a step that can't be undone has stopped the saga, and no other was undone. It can then commit."""
-        if self._start.is_reopened and self._start.final_state is not SagaState.COMMITTED:
-            # The saga's other steps may have been undone or given up.
+        # This looks at all steps, because one that was undone before the handover is not held.
+        if self._start.has_rolled_back_steps or any(map(_has_rollback_reached, self._steps)):
             return False
-        if self._revoked or any(step.call.is_extra_effect and step.is_residual for step in self._held):
+        is_any_doubled = any(step.call.is_extra_effect and step.is_residual for step in self._held)
+        is_any_given_up = any(step in self._given_up for step in self._held)
+        if self._revoked or is_any_doubled or is_any_given_up:
             return False
+
         if any(step.undo.holds_saga for step in self._held):
-            done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
-            is_any_in_doubt = any(step not in done for step in self._unresolved())
-            calls = [step for step in done if not step.is_reservation]
-            is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in calls)
-            return not (is_any_in_doubt or is_any_undone or self._given_up)
-        return self._ledger.pivoted and all(
-            step.undo.status is CompensationStatus.NONE and step not in self._given_up
-            for step in self._held
-            if not step.call.is_extra_effect
-        )
+            return all(step.forward.outcome is CallOutcome.DONE for step in self._unresolved())
+        calls = [step for step in self._held if not step.call.is_extra_effect]
+        return self._ledger.pivoted and all(step.undo.status is CompensationStatus.NONE for step in calls)
 
     def _accept(self) -> None:
         """Count the saga as committed. Its steps are then no residuals, and need no locks."""
@@ -622,6 +620,18 @@ class ResidualsWorkflow:
     def _ended(self) -> bool:
         """Whether the workflow can complete: no step is unresolved, and no undo or update is running."""
         return not self._unresolved() and not self._undos and workflow.all_handlers_finished()
+
+
+def _has_rollback_reached(step: SagaStep) -> bool:
+    """Whether the undo of a call that the saga has built on has begun, or is done.
+
+    A healthy saga undoes other steps too: an optional call that has failed, an unused reservation, a second effect.
+    """
+    if step.forward.outcome is not CallOutcome.DONE or step.is_reservation or step.call.is_extra_effect:
+        return False
+    # An undo whose ``undoable`` has said no may have a number, but has changed nothing.
+    has_begun = step.undo.no is not None and not step.undo.holds_saga
+    return has_begun or step.was_undone
 
 
 async def _record_manual_undo(step: SagaStep, decision: ResidualDecision) -> str:

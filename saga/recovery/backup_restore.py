@@ -44,6 +44,7 @@ from countermand.saga.history.temporal_queries import (
     if_found,
     initial_state,
     owner_in,
+    read_start_input,
     wait_until_lists_are_current,
 )
 from countermand.saga.locks.activities import restore_locks
@@ -216,9 +217,12 @@ async def _hold(client: Client, saga_id: str) -> None:
     recorded = await all_steps(client, saga_id)
     closed = await read_closed(client, saga_id, execution)
     handed_over: list[RecordedStep] = []
+    has_rolled_back_steps = False
     # That workflow is about to be replaced. It may have received steps, such as a late effect, that are nowhere else.
     if workflows[-1].id.startswith(RESIDUALS):
         handed_over = await _handed_over(client, workflows[-1].id, recorded)
+        replaced = await read_start_input(client, workflows[-1].id, ResidualsInput)
+        has_rolled_back_steps = replaced.has_rolled_back_steps
 
     if recorded:
         first_call = recorded[0].call
@@ -243,6 +247,7 @@ async def _hold(client: Client, saga_id: str) -> None:
         saga_id=saga_id,
         cause=_cause_of_hold(workflows, closed),
         steps=slim(map(held_for_operator, steps)),
+        has_rolled_back_steps=has_rolled_back_steps,
         options=await inherited_options(client, saga_id, SagaOptions()),
     )
     attributes = initial_state(saga_id, start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)

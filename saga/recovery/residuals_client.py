@@ -33,8 +33,9 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, only_watches
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_residuals, read_saga
+from countermand.saga.model.reports import LASTING, ResidualStatus, SagaReport, SagaState, only_watches
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_residuals, read_saga
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 """The statuses of a workflow that was closed without running any more of its code."""
@@ -79,11 +80,20 @@ async def reopen(client: Client, residuals: ResidualsInput, *, task_queue: str) 
         return
 
     with suppress(SagaNotFound):
-        before = await read_saga(client, saga_id)
-        reopened = {(step.no, step.tool) for step in residuals.steps}
-        if left := tuple(one for one in before.residuals if (one.step_no, one.tool) not in reopened):
-            residuals = residuals.model_copy(update={"left": left, "final_state": before.state})
-    await hold(client, residuals.model_copy(update={"is_reopened": True}), task_queue=task_queue)
+        residuals = _with_other_steps(residuals, await read_saga(client, saga_id))
+    await hold(client, residuals, task_queue=task_queue)
+
+
+def _with_other_steps(residuals: ResidualsInput, ended: SagaDetail) -> ResidualsInput:
+    """Add to the input of a new residuals workflow what has become of the steps that it does not get."""
+    reopened = {(step.no, step.tool) for step in residuals.steps}
+    if left := tuple(one for one in ended.residuals if (one.step_no, one.tool) not in reopened):
+        residuals = residuals.model_copy(update={"left": left, "final_state": ended.state})
+
+    # The saga's state tells whether they were rolled back. Their histories would not show an undo by hand.
+    others = [step for step in ended.steps if (step.no, step.tool) not in reopened]
+    has_other_effects = bool(left) or any(step.outcome is not CallOutcome.REFUSED for step in others)
+    return residuals.model_copy(update={"has_rolled_back_steps": has_other_effects and ended.state not in LASTING})
 
 
 async def _add_to_running(client: Client, residuals: ResidualsInput) -> bool:

@@ -13,7 +13,6 @@ from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.saga.execution.residuals_workflow import ResidualsInput
 from countermand.saga.execution.size_limits import slim
-from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.restore_markers import was_held
 from countermand.saga.history.runs import (
     all_steps,
@@ -167,14 +166,12 @@ async def _roll_back(client: Client, saga_id: str, statuses: SagaWorkflowStatuse
 
 async def _hold_residuals(client: Client, saga_id: str, statuses: SagaWorkflowStatuses, options: SagaOptions) -> bool:
     """Start the residuals workflow for a saga whose own workflow closed before it could do so."""
-    tools = await tools_for(client, saga_id)
-    steps = await all_steps(client, saga_id)
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=RollbackCause(
             kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"
         ),
-        steps=tuple(step for step in steps if not SagaStep.of(step, tools).leaves_no_effect),
+        steps=tuple(await all_steps(client, saga_id)),
         options=options,
     )
     await hold(client, residuals, task_queue=statuses.task_queue)

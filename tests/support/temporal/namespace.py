@@ -259,9 +259,14 @@ class WorkflowService:
         self, request: api.StartWorkflowExecutionRequest | api.SignalWithStartWorkflowExecutionRequest
     ) -> WorkflowRun:
         last = self._namespace.find(request.workflow_id)
-        joins = request.workflow_id_conflict_policy == WorkflowIdConflictPolicy.WORKFLOW_ID_CONFLICT_POLICY_USE_EXISTING
-        if last is not None and last.is_open and joins:
-            return last
+        if last is not None and last.is_open:
+            match request.workflow_id_conflict_policy:
+                case WorkflowIdConflictPolicy.WORKFLOW_ID_CONFLICT_POLICY_USE_EXISTING:
+                    return last
+                case WorkflowIdConflictPolicy.WORKFLOW_ID_CONFLICT_POLICY_TERMINATE_EXISTING:
+                    last.terminate("replaced by a new run")
+                case _:
+                    pass
         start = Start(
             request.workflow_id,
             request.workflow_type.name,

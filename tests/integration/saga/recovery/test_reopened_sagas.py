@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Call, Countermand, SagaRolledBack, SagaState, StepContext, compensable, irreversible
+from countermand import Call, Countermand, SagaRolledBack, SagaState, StepContext, compensable
 from countermand.cli.options.sagas import temporal_client
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.model.idempotency_keys import call_key_of, undo_key_of
-from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.completion_delivery import complete
 from countermand.saga.recovery.reconcile import reconcile, repair
-from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
+from countermand.saga.recovery.residuals_client import decide
 from countermand.tools import ListedEffect
 from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
 
@@ -170,38 +170,3 @@ async def test_a_repair_needs_neither_a_worker_nor_the_sagas_record(
 
         assert (len(hotel.rooms), hotel.charges) == (1, [])
         assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book"])
-
-
-async def test_a_saga_that_was_rolled_back_is_not_accepted_for_an_orphaned_mail(tmp_path: Path) -> None:
-    charges: list[StepContext] = []
-    mails: list[ListedEffect] = []
-
-    async def refund(_call: Call) -> None:
-        charges.clear()
-
-    async def list_mails() -> list[ListedEffect]:
-        return mails
-
-    @compensable(undo=refund)
-    async def charge(call: StepContext) -> None:
-        charges.append(call)
-
-    @irreversible(approval="never", list_effects=list_mails)
-    async def mail(call: StepContext) -> None:
-        mails.append(ListedEffect(key=call.step_key, kind="mail", id="1"))
-
-    async with Countermand(charge, mail, name="shop", settings=simulated_settings(tmp_path)) as sagas:
-        saga = sagas.transaction()
-        with suppress(SagaRolledBack):
-            async with saga:
-                await charge.ainvoke({})
-                unrecorded = call_key_of(StepId(saga.id, charges[0].execution, step_no=2))
-                mails.append(ListedEffect(key=unrecorded, kind="mail", id="1"))
-                raise LookupError
-        await repair_all(await sagas.client(), sagas.task_queue)
-
-        with pytest.raises(NoSuchResidual, match="--accept needs"):
-            await resolve(sagas, saga.id, 2, ResidualAction.ACCEPT)
-
-        assert charges == []
-        assert await outcome(sagas, saga.id) == (SagaState.NEEDS_ATTENTION, ["mail"])

@@ -1,0 +1,219 @@
+"""A reconciliation finds a mail that no saga has recorded. Its saga can be accepted only if its order still stands."""
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from countermand import (
+    Call,
+    Countermand,
+    SagaRolledBack,
+    SagaState,
+    StepContext,
+    ToolRefused,
+    compensable,
+    irreversible,
+)
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.model.idempotency_keys import call_key_of
+from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.recovery.backup_restore import hold_everything
+from countermand.saga.recovery.reconcile import reconcile, repair
+from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
+from countermand.tools import ListedEffect
+from tests.support.own_graphs import simulated_settings
+
+CHARGE, MAIL, SECOND_MAIL, AFTER_BACKUP = 1, 3, 4, 999
+
+
+class Shop:
+    """A provider of charges, rooms and mails, and the application that orders from it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.charges: list[ListedEffect] = []
+        self.rooms: list[StepContext] = []
+        self.mails: list[ListedEffect] = []
+        self.refund_mode = "works"
+        self.is_closed = False
+        self._calls: list[StepContext] = []
+
+        async def refund(_call: Call) -> bool:
+            if self.refund_mode == "works":
+                self.charges.clear()
+            return self.refund_mode != "is refused"
+
+        async def cancel(_call: Call) -> None:
+            self.rooms.clear()
+
+        async def list_charges() -> list[ListedEffect]:
+            return self.charges
+
+        async def list_mails() -> list[ListedEffect]:
+            return self.mails
+
+        @compensable(undo=refund, list_effects=list_charges)
+        async def charge(call: StepContext) -> None:
+            self._calls.append(call)
+            if self.is_closed:
+                raise ToolRefused("we are closed")
+            self.charges.append(ListedEffect(key=call.step_key, kind="charge", id="1"))
+
+        @compensable(undo=cancel)
+        async def book(call: StepContext) -> None:
+            self.rooms.append(call)
+
+        @irreversible(approval="never", list_effects=list_mails)
+        async def mail(call: StepContext) -> None:
+            self.mails.append(ListedEffect(key=call.step_key, kind="mail", id="0"))
+
+        self.charge = charge
+        self.book = book
+        self.mail = mail
+        self.sagas = Countermand(charge, book, mail, name="shop", settings=simulated_settings(folder))
+
+    async def order(self) -> None:
+        await self.charge.ainvoke({})
+        await self.book.ainvoke({})
+
+    def send_unrecorded_mail(self, step_no: int) -> None:
+        (call,) = self._calls
+        key = call_key_of(StepId(call.saga_id, call.execution, step_no))
+        self.mails.append(ListedEffect(key=key, kind="mail", id=str(step_no)))
+
+    async def repair(self) -> str:
+        """Returns the id of the saga that now needs an operator."""
+        client = await self.sagas.client()
+        repaired = await repair(client, await reconcile(client), task_queue=self.sagas.task_queue)
+        (saga_id,) = repaired.held
+        return saga_id
+
+    async def resolve(self, saga_id: str, step_no: int, choice: ResidualAction) -> None:
+        decision = ResidualDecision(step_no=step_no, choice=choice, by="grace", reason="I have checked it")
+        await decide(await self.sagas.client(), saga_id, decision)
+
+    async def wait_for_residuals(self, saga_id: str) -> None:
+        client = await self.sagas.client()
+        await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
+
+    async def try_to_accept(self, saga_id: str, step_no: int) -> SagaState:
+        with suppress(NoSuchResidual):
+            await self.resolve(saga_id, step_no, ResidualAction.ACCEPT)
+        return (await self.sagas.areport(saga_id)).state
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
+    shop = Shop(tmp_path)
+    async with shop.sagas:
+        yield shop
+
+
+# How the saga has ended.
+
+
+async def committed(shop: Shop) -> None:
+    async with shop.sagas.transaction():
+        await shop.order()
+
+
+async def kept(shop: Shop) -> None:
+    with suppress(SagaRolledBack, LookupError):
+        async with shop.sagas.transaction(rollback="on_request"):
+            await shop.order()
+            raise LookupError
+
+
+async def rolled_back(shop: Shop) -> str:
+    saga = shop.sagas.transaction()
+    with suppress(SagaRolledBack):
+        async with saga:
+            await shop.order()
+            raise LookupError
+    return saga.id
+
+
+async def undone_by_hand(shop: Shop) -> None:
+    """No undo runs, because the saga stops after its pivot."""
+    saga = shop.sagas.transaction()
+    with suppress(SagaRolledBack):
+        async with saga:
+            await shop.charge.ainvoke({})
+            await shop.mail.ainvoke({})
+            raise LookupError
+    shop.charges.clear()
+    shop.mails.clear()
+    for step_no in (2, 1):
+        await shop.resolve(saga.id, step_no, ResidualAction.DONE_BY_HAND)
+    await shop.wait_for_residuals(saga.id)
+
+
+# How the mail reaches an operator. Each returns the saga's id, and the step to decide.
+
+
+async def as_an_orphan(shop: Shop) -> tuple[str, int]:
+    shop.send_unrecorded_mail(MAIL)
+    return await shop.repair(), MAIL
+
+
+async def after_another_orphan(shop: Shop) -> tuple[str, int]:
+    saga_id, step_no = await as_an_orphan(shop)
+    shop.mails.clear()
+    await shop.resolve(saga_id, step_no, ResidualAction.DONE_BY_HAND)
+    await shop.wait_for_residuals(saga_id)
+
+    shop.send_unrecorded_mail(SECOND_MAIL)
+    return await shop.repair(), SECOND_MAIL
+
+
+async def after_a_restore(shop: Shop) -> tuple[str, int]:
+    saga_id, _ = await as_an_orphan(shop)
+    await hold_everything(await shop.sagas.client())
+    return saga_id, AFTER_BACKUP
+
+
+@pytest.mark.parametrize("reach_operator", [as_an_orphan, after_another_orphan, after_a_restore])
+@pytest.mark.parametrize("end", [committed, kept, rolled_back, undone_by_hand])
+async def test_a_saga_is_accepted_exactly_if_its_charge_stands(
+    shop: Shop, end: Callable[[Shop], Awaitable[object]], reach_operator: Callable[[Shop], Awaitable[tuple[str, int]]]
+) -> None:
+    await end(shop)
+
+    state = await shop.try_to_accept(*await reach_operator(shop))
+
+    assert state is (SagaState.COMMITTED if shop.charges else SagaState.NEEDS_ATTENTION)
+
+
+async def test_a_saga_that_had_nothing_to_undo_is_accepted(shop: Shop) -> None:
+    shop.is_closed = True
+    with suppress(SagaRolledBack, ToolRefused):
+        await committed(shop)
+
+    assert await shop.try_to_accept(*await as_an_orphan(shop)) is SagaState.COMMITTED
+
+
+async def test_a_saga_that_a_restore_has_lost_is_accepted(shop: Shop, tmp_path_factory: pytest.TempPathFactory) -> None:
+    await committed(shop)
+    shop.send_unrecorded_mail(MAIL)
+    restored = Shop(tmp_path_factory.mktemp("restored"))
+    restored.charges = shop.charges
+    restored.mails = shop.mails
+
+    async with restored.sagas:
+        assert await restored.try_to_accept(await restored.repair(), MAIL) is SagaState.COMMITTED
+
+
+async def test_a_refund_that_fails_late_does_not_bring_the_room_back(shop: Shop) -> None:
+    shop.refund_mode = "is refused"
+    saga_id = await rolled_back(shop)
+    # The orphan keeps the residuals workflow running, which has never held the room.
+    await as_an_orphan(shop)
+    shop.refund_mode = "fails later"
+    await shop.resolve(saga_id, CHARGE, ResidualAction.RETRY)
+    await shop.repair()
+
+    state = await shop.try_to_accept(saga_id, MAIL)
+
+    assert (len(shop.charges), shop.rooms) == (1, [])
+    assert state is SagaState.NEEDS_ATTENTION
