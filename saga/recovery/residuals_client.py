@@ -26,7 +26,7 @@ from countermand.saga.execution.residuals_workflow import (
 )
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.history.restore_markers import AFTER_BACKUP, RESTORED, after_backup, held_for_operator, was_held
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import if_found, read_start_input
 from countermand.saga.model.backoff import Backoff
@@ -35,7 +35,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import LASTING, ResidualStatus, SagaReport, SagaState, only_watches
 from countermand.saga.model.types import CallOutcome
-from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_residuals, read_saga
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_residuals, read_saga
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 """The statuses of a workflow that was closed without running any more of its code."""
@@ -73,27 +73,34 @@ async def reopen(client: Client, residuals: ResidualsInput, *, task_queue: str) 
     Say an operator has given up step 1, and the refund of step 2 fails later. Once that refund is repeated, the saga
     must still list step 1, and not count as ``compensated``.
     """
-    saga_id = residuals.saga_id
-    await resume_residuals(client, saga_id)
+    await resume_residuals(client, residuals.saga_id)
     # A running workflow keeps its own list. Only the signal can tell that it runs, since it may end at any moment.
     if await _add_to_running(client, residuals):
         return
 
-    with suppress(SagaNotFound):
-        residuals = _with_other_steps(residuals, await read_saga(client, saga_id))
-    await hold(client, residuals, task_queue=task_queue)
+    await hold(client, await _with_other_steps(client, residuals), task_queue=task_queue)
 
 
-def _with_other_steps(residuals: ResidualsInput, ended: SagaDetail) -> ResidualsInput:
+async def _with_other_steps(client: Client, residuals: ResidualsInput) -> ResidualsInput:
     """Add to the input of a new residuals workflow what has become of the steps that it does not get."""
     reopened = {(step.no, step.tool) for step in residuals.steps}
-    if left := tuple(one for one in ended.residuals if (one.step_no, one.tool) not in reopened):
-        residuals = residuals.model_copy(update={"left": left, "final_state": ended.state})
+    # An earlier use of a saga's id is reopened under another id, so only its calls say where its steps are.
+    call = residuals.steps[0].call
+    steps = await all_steps(client, call.saga_id, call.execution)
 
-    # The saga's state tells whether they were rolled back. Their histories would not show an undo by hand.
-    others = [step for step in ended.steps if (step.no, step.tool) not in reopened]
-    has_other_effects = bool(left) or any(step.outcome is not CallOutcome.REFUSED for step in others)
-    return residuals.model_copy(update={"has_rolled_back_steps": has_other_effects and ended.state not in LASTING})
+    with suppress(SagaNotFound):
+        ended = await read_saga(client, residuals.saga_id)
+        if left := tuple(one for one in ended.residuals if (one.step_no, one.tool) not in reopened):
+            changes = {"left": left, "final_state": ended.state, "has_rolled_back_steps": True}
+            return residuals.model_copy(update=changes)
+        if ended.state in LASTING:
+            return residuals
+        steps += ended.steps
+
+    # A history does not show an undo by hand, so every call that may have had an effect counts.
+    others = [step for step in steps if (step.no, step.tool) not in reopened]
+    has_rolled_back_steps = any(step.outcome is not CallOutcome.REFUSED for step in others)
+    return residuals.model_copy(update={"has_rolled_back_steps": has_rolled_back_steps})
 
 
 async def _add_to_running(client: Client, residuals: ResidualsInput) -> bool:

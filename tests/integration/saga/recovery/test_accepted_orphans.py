@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from temporalio import workflow
+from temporalio.worker import Worker
 
 from countermand import (
     Call,
@@ -16,9 +18,11 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.saga import workflow_saga
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.recovery.backup_restore import hold_everything
 from countermand.saga.recovery.reconcile import reconcile, repair
 from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
@@ -78,7 +82,8 @@ class Shop:
         await self.book.ainvoke({})
 
     def send_unrecorded_mail(self, step_no: int) -> None:
-        (call,) = self._calls
+        """It belongs to the first saga."""
+        call = self._calls[0]
         key = call_key_of(StepId(call.saga_id, call.execution, step_no))
         self.mails.append(ListedEffect(key=key, kind="mail", id=str(step_no)))
 
@@ -202,6 +207,27 @@ async def test_a_saga_that_a_restore_has_lost_is_accepted(shop: Shop, tmp_path_f
 
     async with restored.sagas:
         assert await restored.try_to_accept(await restored.repair(), MAIL) is SagaState.COMMITTED
+
+
+@workflow.defn(sandboxed=False)
+class FailingOrder:
+    @workflow.run
+    async def run(self) -> None:
+        with suppress(SagaRolledBack):
+            async with workflow_saga() as saga:
+                await saga.run(served_tools().named("charge"), {})
+                raise LookupError
+
+
+async def test_an_earlier_use_of_an_id_is_not_accepted_after_its_refund(shop: Shop) -> None:
+    client = await shop.sagas.client()
+    async with Worker(client, task_queue="orders", workflows=[FailingOrder]):
+        for _ in range(2):
+            await client.execute_workflow(FailingOrder.run, id="order-7", task_queue="orders")
+
+        state = await shop.try_to_accept(*await as_an_orphan(shop))
+
+    assert (shop.charges, state) == ([], SagaState.NEEDS_ATTENTION)
 
 
 async def test_a_refund_that_fails_late_does_not_bring_the_room_back(shop: Shop) -> None:
