@@ -26,7 +26,7 @@ from countermand.saga.execution.residuals_workflow import (
 )
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.history.restore_markers import AFTER_BACKUP, RESTORED, after_backup, held_for_operator, was_held
-from countermand.saga.history.runs import all_steps, describe_workflow
+from countermand.saga.history.runs import all_steps, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import if_found, read_start_input
 from countermand.saga.model.backoff import Backoff
@@ -87,6 +87,8 @@ async def _with_other_steps(client: Client, residuals: ResidualsInput) -> Residu
     # An earlier use of a saga's id is reopened under another id, so only its calls say where its steps are.
     call = residuals.steps[0].call
     steps = await all_steps(client, call.saga_id, call.execution)
+    if not steps and (record := await read_closed(client, call.saga_id, call.execution)):
+        steps = list(record.steps)
 
     with suppress(SagaNotFound):
         ended = await read_saga(client, residuals.saga_id)

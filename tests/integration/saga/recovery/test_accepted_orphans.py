@@ -27,7 +27,8 @@ from countermand.saga.recovery.backup_restore import hold_everything
 from countermand.saga.recovery.reconcile import reconcile, repair
 from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
 from countermand.tools import ListedEffect
-from tests.support.own_graphs import simulated_settings
+from tests.support.deleted_histories import delete_history
+from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
 
 CHARGE, MAIL, SECOND_MAIL, AFTER_BACKUP = 1, 3, 4, 999
 
@@ -109,7 +110,9 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
+async def shop(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Shop]:
+    if "real_temporal" in request.keywords:
+        monkeypatch.setenv(REAL_TEMPORAL, "1")
     shop = Shop(tmp_path)
     async with shop.sagas:
         yield shop
@@ -219,11 +222,15 @@ class FailingOrder:
                 raise LookupError
 
 
-async def test_an_earlier_use_of_an_id_is_not_accepted_after_its_refund(shop: Shop) -> None:
+@pytest.mark.parametrize("has_history", [True, pytest.param(False, marks=pytest.mark.real_temporal)])
+async def test_an_earlier_use_of_an_id_is_not_accepted_after_its_refund(shop: Shop, has_history: bool) -> None:
     client = await shop.sagas.client()
     async with Worker(client, task_queue="orders", workflows=[FailingOrder]):
-        for _ in range(2):
-            await client.execute_workflow(FailingOrder.run, id="order-7", task_queue="orders")
+        first = await client.start_workflow(FailingOrder.run, id="order-7", task_queue="orders")
+        await first.result()
+        await client.execute_workflow(FailingOrder.run, id="order-7", task_queue="orders")
+        if not has_history:
+            await delete_history(client, first.id, first.result_run_id)
 
         state = await shop.try_to_accept(*await as_an_orphan(shop))
 
