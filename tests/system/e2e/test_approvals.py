@@ -17,8 +17,16 @@ ASKING = ("--graph", f"{Path(__file__).with_name('asking.py')}:desk", "--model",
 
 
 async def waiting(commands: Commands) -> list[ApprovalRequest]:
-    listed = await commands.run("approvals", "list", "--json")
-    return [ApprovalRequest.model_validate(one) for one in json.loads(listed.out)]
+    """The complete list. The command exits with 1 if a query has timed out, as on an overloaded machine."""
+    requests: list[ApprovalRequest] = []
+
+    async def is_complete() -> bool:
+        listed = await commands.run("approvals", "list", "--json")
+        requests[:] = map(ApprovalRequest.model_validate, json.loads(listed.out))
+        return listed.code == 0
+
+    await until(is_complete)
+    return requests
 
 
 async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_process_grants_it(
