@@ -99,7 +99,7 @@ async def locks(database: SharedDatabase, times: int) -> float:
 
 
 async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
-    plain = compensable(undo=undo_booking)(book)
+    plain = compensable(undo=undo_booking, refusals=())(book)
     async with application(folder, plain) as (sagas, _):
         client, figures = await sagas.client(), dict[str, object]()
 

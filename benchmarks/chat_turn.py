@@ -49,7 +49,7 @@ def cancel(call: object) -> None:
     raise RuntimeError(f"no turn should be rolled back: {call}")
 
 
-@compensable(undo=cancel)
+@compensable(undo=cancel, refusals=())
 @tool
 async def book() -> str:
     """Book a room."""

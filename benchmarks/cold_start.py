@@ -23,7 +23,7 @@ from countermand.testing import ScriptedModel
 
 rows = set()
 
-@compensable(undo=UNDO)
+@compensable(undo=UNDO, refusals=())
 def book(item: str) -> str:
     """Book an item."""
     rows.add(item)

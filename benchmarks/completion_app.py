@@ -172,7 +172,7 @@ def creating_tools(api: Api) -> list[Any]:
                 return ProbeResult[Any](ProbeAnswer.INCOMPLETE, record)
         return Matches({record: record for record in records})
 
-    @compensable(undo=remove_by_key, undo_by="key")
+    @compensable(undo=remove_by_key, undo_by="key", refusals=())
     async def with_key(item: str, idempotency_key: str) -> str:
         """Add an item."""
         return await api.send("POST", item, key=idempotency_key)
@@ -183,10 +183,10 @@ def creating_tools(api: Api) -> list[Any]:
 
     return [
         with_key,
-        compensable(undo=remove, probe=find)(tool("with_probe")(add)),
-        irreversible(probe=find, approval="never")(tool("with_irreversible")(add)),
-        compensable(undo=remove, probe=find, classify=classify)(tool("with_classify")(add)),
-        compensable(undo=remove)(tool("with_nothing")(add)),
+        compensable(undo=remove, probe=find, refusals=())(tool("with_probe")(add)),
+        irreversible(probe=find, approval="never", refusals=())(tool("with_irreversible")(add)),
+        compensable(undo=remove, probe=find, classify=classify, refusals=())(tool("with_classify")(add)),
+        compensable(undo=remove, refusals=())(tool("with_nothing")(add)),
     ]
 
 
@@ -200,7 +200,11 @@ def updating_tool(api: Api) -> Any:  # noqa: ANN401 - a tool
         await api.send("DELETE", f"{call.args['item']}/{UPDATED}", freed)
 
     @restorable(
-        read=read, write=write, sets=lambda call: {part: call.args[part] for part in PARTS}, locks="item:{args.item}"
+        read=read,
+        write=write,
+        sets=lambda call: {part: call.args[part] for part in PARTS},
+        locks="item:{args.item}",
+        refusals=(),
     )
     async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
         """Update an item."""

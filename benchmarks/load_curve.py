@@ -83,7 +83,7 @@ async def offer(contender: str, run: Run, rate: int) -> Point:
 
 async def print_point(folder: Path, contender: str, rate: int) -> None:
     """Measure a point, and exit at once: its backlog could take many minutes."""
-    write = compensable(undo=undo_booking)(book)
+    write = compensable(undo=undo_booking, refusals=())(book)
     async with application(folder, write) as (sagas, settings), AsyncExitStack() as stack:
         ours = sagas.wrap(build(think, tools_node(write)).compile())
         if contender == "countermand":

@@ -49,7 +49,7 @@ class Clerk(OfflineModel):
         return AIMessage("", tool_calls=[call]) if isinstance(messages[-1], HumanMessage) else AIMessage("Booked.")
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=())
 def book(what: str) -> str:
     """Book something."""
     return what

@@ -20,7 +20,7 @@ from countermand import compensable
 
 EARLY, LATE, SAMPLES = 15, 500, 10
 
-guarded_book = compensable(undo=undo_booking)(book)
+guarded_book = compensable(undo=undo_booking, refusals=())(book)
 
 
 class Countdown(TypedDict):

@@ -53,7 +53,9 @@ async def added_ms(plain: Any, wrapped: Any, length: int) -> dict[str, float]:  
 
 async def measure(folder: Path) -> dict[str, object]:
     async with application(folder) as (sagas, _), AsyncSqliteSaver.from_conn_string(f"{folder}/threads.db") as saver:
-        plain = create_agent(Talker(responses=[TEXT]), [compensable(undo=undo_booking)(book)], checkpointer=saver)
+        plain = create_agent(
+            Talker(responses=[TEXT]), [compensable(undo=undo_booking, refusals=())(book)], checkpointer=saver
+        )
         wrapped = sagas.wrap(plain)
         return {f"{length} messages": await added_ms(plain, wrapped, length) for length in LENGTHS}
 

@@ -87,7 +87,7 @@ def tool_for(scenario: str) -> SagaTool:
     return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 
 
-@compensable(undo=lambda _: RECOVERED.wait())
+@compensable(undo=lambda _: RECOVERED.wait(), refusals=())
 async def hold(show: str) -> str:
     """Hold a ticket at a provider whose undos hang."""
     return show

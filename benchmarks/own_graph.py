@@ -183,7 +183,7 @@ async def application(folder: Path, *tools: SagaTool) -> AsyncGenerator[tuple[Co
 
 
 async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any]:
-    guarded_book = compensable(undo=undo_booking)(book)
+    guarded_book = compensable(undo=undo_booking, refusals=())(book)
     async with application(folder, guarded_book) as (sagas, settings), AsyncExitStack() as stack:
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)

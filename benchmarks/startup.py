@@ -23,7 +23,7 @@ model = FakeListChatModel(responses=["Done."])
 langchain = perf_counter()
 from countermand import Countermand, SagaRolledBack, compensable
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=())
 @tool
 def book(item: str) -> str:
     """Book an item."""

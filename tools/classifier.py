@@ -53,7 +53,6 @@ from countermand.tools.results import (
     fault_in,
     finished,
     is_response,
-    is_sentence,
 )
 
 AsyncCallback = Callable[[Call], Awaitable[object]]
@@ -211,10 +210,11 @@ class OutcomeClassifier:
         advice = 'return None for a success; to have the undo repeated, raise the error, or declare undo_by="id"'
         raise ToolRefused(for_developer(f"the undo returned {failure}", advice))
 
-    def is_ambiguous(self, content: object) -> bool:
-        """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
-        declares_nothing = self.options.get("success") is None and self.options.get("refusals") is None
-        return declares_nothing and self.effect is not EffectKind.READ and is_sentence(content)
+    @property
+    def can_judge_text(self) -> bool:
+        """Whether the declaration says how the tool reports a failure. "Sorry, no." is a text like "Booked."."""
+        is_declared = self.options.get("success") is not None or self.options.get("refusals") is not None
+        return is_declared or self.effect is EffectKind.READ
 
     def matches_refusal(self, call: Call) -> bool:
         """Whether a function in ``refusals`` fits a result, and matches it."""

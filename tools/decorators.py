@@ -126,8 +126,8 @@ def irreversible(target: "BaseTool | Function | None" = None, /, **options: Unpa
     Example::
 
         @irreversible(approval="never")
-        def send_receipt(to: str) -> str:
-            return mailer.send(to)
+        def send_receipt(to: str) -> None:
+            mailer.send(to)
     """
     declared = ToolDeclaration(EffectKind.IRREVERSIBLE, {**options}, IrreversibleOptions.__optional_keys__)
     decorator = ToolDecorator(declared)

@@ -187,7 +187,7 @@ class ToolErrorClassifier:
         if has_retried(error) and not self.is_read:
             # The provider has refused only the last request. "Already exists" may be the work of the first.
             return False
-        return isinstance(error, self.refusals or ())
+        return any(_is_of_class(error, kind) for kind in self.refusals or ())
 
     def _is_presumed(self, error: BaseException) -> bool:
         """Whether an unwrapped error is a ``ToolException`` by which the tool itself refused the call."""
@@ -249,6 +249,11 @@ class ToolErrorClassifier:
         if type(error) in _TOO_GENERAL or isinstance(error, _NEVER_SUGGESTED):
             return None
         return type(error)
+
+
+def _is_of_class(error: BaseException, kind: type[Exception]) -> bool:
+    """Match a built-in class exactly. ``JSONDecodeError`` is a ``ValueError`` too, and follows the write."""
+    return type(error) is kind if kind.__module__ == "builtins" else isinstance(error, kind)
 
 
 def _with_advice(text: str, advice: str, saga_id: str) -> str:

@@ -193,11 +193,6 @@ def is_response(value: object) -> bool:
             return inspect.iscoroutine(value)
 
 
-def is_sentence(returned: object) -> bool:
-    """Whether a result is a text for a reader, and neither an id nor JSON. Such a text may just as well be an error."""
-    return isinstance(returned, str) and " " in returned.strip() and not returned.lstrip().startswith(("{", "["))
-
-
 def has_fields_as_dict(value: object) -> bool:
     """Whether ``to_dict`` gives an object's fields, as with most SDKs. A data frame's gives its table."""
     return hasattr(type(value), "to_dict") and not hasattr(type(value), "shape")

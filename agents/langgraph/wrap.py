@@ -24,7 +24,7 @@ from langgraph.types import Command, GraphOutput
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope, task_ids
-from countermand.agents.langgraph.graph_tools import check_reviews
+from countermand.agents.langgraph.graph_tools import check_reviews, tools_in
 from countermand.agents.langgraph.internals import (
     CACHE,
     AnyGraph,
@@ -46,6 +46,7 @@ from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller
 from countermand.saga.client.run_throttle import RunThrottle
 from countermand.saga.model.errors import CountermandError, SagaFailed, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
+from countermand.saga.model.tool_spec import check_results_are_judged
 from countermand.saga.model.types import JsonObject
 from countermand.tools.adapters.saga_tool import SCOPE, TransactionScope, current_scope
 
@@ -100,6 +101,7 @@ def wrap(graph: GraphT, wrapping: WrapArguments) -> GraphT:
         raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
     check_supported()
     check_reviews(graph)
+    check_results_are_judged(tools_in(graph).values())
     for inner in nested_options(graph):
         nest(inner, [wrapping.options], in_graph=True)
     # On the class, the wrapping survives LangGraph's copies of the graph.

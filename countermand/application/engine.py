@@ -127,7 +127,6 @@ class ApplicationEngine(TransactionEngine):
             recovery_timeout=settings.recovery_timeout, retransmission_time=settings.retransmission_time
         )
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
-        self.is_development = settings.embedded
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
 
         build_id = worker_options.build_id or settings.build_id

@@ -28,7 +28,7 @@ def refund_card(call: Call) -> None:
     box_office.refund(call.key)
 
 
-@compensable(undo=refund_card, undo_by="fenced_key", approval="always", idempotent=True)
+@compensable(undo=refund_card, undo_by="fenced_key", approval="always", idempotent=True, refusals=())
 def charge_card(seat: str, call: StepContext) -> str:
     """Charge the customer's card for a seat that is held."""
     box_office.charge(call.key, customer_of(call), box_office.PRICE_CENTS)

@@ -32,7 +32,7 @@ def assign_laptop(login: str) -> int:
 
 
 # A mail can't be undone, so it waits in the outbox until the rest of the run has succeeded.
-@irreversible(outbox=True, approval="never")
+@irreversible(outbox=True, approval="never", refusals=())
 def send_welcome(login: str, text: str) -> str:
     """Send a welcome mail to a new employee."""
     company.send_mail(login, text)

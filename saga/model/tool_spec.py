@@ -1,6 +1,6 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Generic, Protocol, Self
@@ -94,6 +94,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         template_defaults: The defaults that a plain JSON schema gives to the arguments in ``locks`` and ``once_per``.
             Unlike those of a pydantic model, they are not among a call's recorded arguments.
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
+        returns_unjudged_text: Whether it may return a text, and nothing says which texts mean a success.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
         site: Where it was declared.
@@ -150,6 +151,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     paid_by: str | None = None
     owns: Callable[[StepContext, ArgsT], Awaitable[bool]] | None = field(default=None, repr=False)
     needs_worker: bool = field(default=True, repr=False)
+    returns_unjudged_text: bool = field(default=False, repr=False)
     dynamic: bool = False
     site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
 
@@ -273,3 +275,15 @@ class DeclaredTool(Protocol[ArgsT, ResultT]):
     def declaration(self) -> ToolSpec[ArgsT, ResultT]:
         """The tool as a saga runs it."""
         ...
+
+
+def check_results_are_judged(tools: Iterable[DeclaredTool]) -> None:
+    """Raise ``ToolDeclarationError``, with all their names, for tools whose failure could pass for a success."""
+    names = sorted({tool.declaration.name for tool in tools if tool.declaration.returns_unjudged_text})
+    if names:
+        raise ToolDeclarationError(
+            f"{', '.join(map(repr, names))} may return text, which could also report a failure. Say what a success "
+            "looks like, as in success=lambda call: call.result.startswith('Booked'). If a tool raises all its "
+            "failures, list the errors that mean 'no effect' instead, as in refusals=[SoldOut] or refusals=[]. If it "
+            "returns no text, annotate its return type"
+        )

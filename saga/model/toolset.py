@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from countermand.saga.model.activity_inputs import undo_activity_name
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
-from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
+from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec, check_results_are_judged
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
@@ -50,7 +50,8 @@ class Toolset(Mapping[str, ToolSpec]):
         registered: Returns the tools that an application has registered since; they are members too.
 
     Raises:
-        ToolDeclarationError: A member is not a tool, or two tools or undos have the same name.
+        ToolDeclarationError: A member is not a tool, or returns text without ``success`` or ``refusals``; or two tools
+            or undos have the same name.
 
     Example::
 
@@ -72,6 +73,7 @@ class Toolset(Mapping[str, ToolSpec]):
         self._lifespans: list[Lifespan] = []
         for member in members:
             self._add(member)
+        check_results_are_judged(self._tools.values())
         if lifespan is not None:
             self._lifespans.append(lifespan)
             _with_lifespan.update({id(tool): tool for tool in self._tools.values()})

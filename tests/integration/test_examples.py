@@ -69,7 +69,7 @@ def application() -> Generator[dict[str, Any]]:
     def cancel_flight(call: Call[str]) -> None:
         airline.cancel(call.result)
 
-    @compensable(undo=cancel_flight, price="free")
+    @compensable(undo=cancel_flight, price="free", refusals=())
     def book_flight(city: str) -> str:
         """Book a flight."""
         return airline.book(city)

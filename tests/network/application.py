@@ -57,7 +57,9 @@ def refund(call: Call) -> None:
     CLIENTS[order].delete(f"/{order}/{call.result}").raise_for_status()
 
 
-@compensable(undo=refund, probe=find, lands_within=timedelta(seconds=2), visible_within=timedelta(seconds=1))
+@compensable(
+    undo=refund, probe=find, lands_within=timedelta(seconds=2), visible_within=timedelta(seconds=1), refusals=()
+)
 def charge(order: str) -> str:
     """Charge for an order."""
     if outage := COMING.pop(order, None):

@@ -14,15 +14,18 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Annotated, Any, cast, get_args
+from types import UnionType
+from typing import Annotated, Any, Union, cast, get_args, get_origin
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
+from langgraph.types import Command
 from pydantic import BaseModel, ConfigDict, create_model
 
 from countermand.saga.model.declaration_site import DeclarationSite
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import ClassifiedFault, FaultKind, ToolDeclarationError, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.pending import Pending
@@ -100,9 +103,23 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
         result=results.model,
         forward=_forward(tool, parameters, classifier),
         needs_worker=declared.needs_worker,
+        returns_unjudged_text=not classifier.can_judge_text and (forwards or _may_be_text(result_type(returns))),
     )
     may_be_pending = Pending in (returns, *get_args(returns))
     return tool, SagaToolDefinition(spec, code, classifier, declared, parameters, may_be_pending=may_be_pending)
+
+
+def _may_be_text(annotation: object) -> bool:
+    """Whether a return annotation allows a text, also as the content of a message or of a pair with an artifact."""
+    kind = get_origin(annotation) or annotation
+    members = get_args(annotation)
+    if kind in {Union, UnionType}:
+        return any(map(_may_be_text, members))
+    if kind is tuple and members:
+        return _may_be_text(members[0])
+    if kind in {Any, object, tuple} or not isinstance(kind, type):
+        return True
+    return issubclass(kind, str | ToolMessage | Command)
 
 
 def _check_is_not_method(tool: BaseTool) -> None:
@@ -314,6 +331,9 @@ def _parse_unchanged(tool: BaseTool, given: Mapping[str, object]) -> dict[str, A
 def record_result(call: Call, classifier: OutcomeClassifier) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
     check_result(call, classifier)
+    if isinstance(content := content_of(call.result), str) and not classifier.can_judge_text:
+        problem = f"it returned the text {content!r:.120} despite its annotation: declare success= or refusals="
+        raise ClassifiedFault(problem, FaultKind.UNRECOGNIZED)
     recorded = classifier.results.record(call.result)
     # ``AnyResultSerializer.record`` sets this field to None for a value that no other process could restore.
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None

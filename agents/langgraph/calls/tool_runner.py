@@ -37,14 +37,9 @@ from countermand.saga.pipeline.spans import as_current
 from countermand.tools.adapters.call_context import CapturedCallContext
 from countermand.tools.adapters.internals import is_async
 from countermand.tools.adapters.result_serialization import UntypedResult, as_json
-from countermand.tools.adapters.saga_tool import ToolInvocation, content_of, current_scope
+from countermand.tools.adapters.saga_tool import ToolInvocation, current_scope
 from countermand.tools.adapters.saga_tool_factory import record_result
 from countermand.tools.call import Call, arguments_of
-
-_ADVISE_SUCCESS = (
-    "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
-    "errors, refusals=. 'countermand check' tests them"
-)
 
 
 class RunningTool(NamedTuple):
@@ -168,16 +163,13 @@ class ToolRunner:
             result.close()
             raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
         attempt.returned = [result]
-        definition = self._definition
         try:
-            recorded = record_result(call.with_result(result), definition.classifier)
+            recorded = record_result(call.with_result(result), self._definition.classifier)
         except ToolRefused:
             # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
             # ``{"ok": False}``, is what the caller expects from the tool.
             attempt.refused = [] if isinstance(result, Failed) else [result]
             raise
-        if definition.classifier.is_ambiguous(content_of(result)):
-            self._transaction.engine.warn_in_development(self._tool.name, _ADVISE_SUCCESS)
         # An undo in this process gets the object itself. An ``UntypedResult`` only wraps a value without a model.
         self.context.hold(result if isinstance(recorded, UntypedResult) else recorded)
         return recorded

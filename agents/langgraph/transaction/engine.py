@@ -1,7 +1,6 @@
 """``TransactionEngine``: what the transactions of one process share, besides the saga client's own engine."""
 
 import asyncio
-import logging
 import uuid
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -40,7 +39,6 @@ class TransactionEngine(ClientEngine):
         prices: The application's own prices of models, which replace the list prices; set once connected.
         limited_providers: The providers whose rate limits the pipeline gets once the engine is connected.
         checkpoints: The store of recorded runs; set once connected.
-        is_development: Whether the application uses the embedded servers.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tools: Toolset, activities: ToolActivities, queue: str) -> None:
@@ -52,8 +50,6 @@ class TransactionEngine(ClientEngine):
         self.transactions = WeakSet[object]()
         self.prices: Prices = {}
         self.limited_providers = frozenset[str]()
-        self.is_development = False
-        self._warned_tools: set[str] = set()
         self.checkpoints: BaseCheckpointSaver[Any] | None = None
 
     @override
@@ -63,12 +59,6 @@ class TransactionEngine(ClientEngine):
     @override
     def drop_undo_state(self, saga_id: str) -> None:
         self.activities.drop_saga(saga_id)
-
-    def warn_in_development(self, tool: str, advice: str) -> None:
-        """Log advice about a tool's declaration, once for each tool."""
-        if self.is_development and tool not in self._warned_tools:
-            self._warned_tools.add(tool)
-            logging.getLogger("countermand").warning("%s %s", tool, advice)
 
     async def prepare_rate_limit(self, tool: ToolSpec) -> None:
         """Connect if the tool's provider has a rate limit, which is kept in Redis. It may be called on any loop."""

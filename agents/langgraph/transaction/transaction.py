@@ -47,6 +47,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.tool_spec import check_results_are_judged
 from countermand.saga.model.toolset import has_lifespan, runs_on_worker
 from countermand.saga.model.types import JsonObject, Principal, SagaOptions
 from countermand.saga.pipeline.spans import traceparent_of, tracer
@@ -361,6 +362,7 @@ class Transaction:
             # The call comes from background work that has outlived its run or block.
             raise NoTransaction(tool.name)
         self._check_name_collision(definition)
+        check_results_are_judged([tool])
 
         # A toolset's lifespan opens the connections that its tools use. Our workers enter it only for the toolsets
         # that the application was given.

@@ -41,12 +41,12 @@ def test_a_call_in_doubt_is_uncertain_and_the_developer_learns_why(sagas: Counte
 def test_effects_are_told_apart_without_code_urls_or_undeclared_tools(sagas: Countermand) -> None:
     undone: list[str] = []
 
-    @compensable(undo=lambda call: undone.append(call.result), summary="{nights} nights in {city}")
+    @compensable(undo=lambda call: undone.append(call.result), summary="{nights} nights in {city}", refusals=())
     def book_hotel(city: str, nights: int) -> str:
         """Book a hotel."""
         return f"{city} {nights}"
 
-    @compensable(undo=lambda call: undone.append(call.result))
+    @compensable(undo=lambda call: undone.append(call.result), refusals=())
     def book_tour(hook: str, stops: list[str], seats: int) -> str:
         """Book a tour."""
         if not stops:

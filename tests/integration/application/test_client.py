@@ -26,7 +26,7 @@ def take_back(title: str) -> None:
     LENT.remove(title)
 
 
-@compensable(undo=lambda call: take_back(call.args["title"]))
+@compensable(undo=lambda call: take_back(call.args["title"]), refusals=())
 def lend_title(title: str) -> str:
     """Lend a book."""
     LENT.append(title)
@@ -93,7 +93,7 @@ async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Counte
         may_end.wait(DEADLINE)
         take_back(call.args["title"])
 
-    @compensable(undo=take_back_slowly)
+    @compensable(undo=take_back_slowly, refusals=())
     def lend_far_away(title: str) -> str:
         LENT.append(title)
         return title

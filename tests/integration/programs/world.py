@@ -211,12 +211,12 @@ def _release(call: Call[str]) -> None:
 def _declared() -> dict[Tool, BaseTool]:
     """At the top level, they would be found by the applications of other tests, which have tools of these names."""
 
-    @compensable(undo=_cancel, undo_by="fenced_key")
+    @compensable(undo=_cancel, undo_by="fenced_key", refusals=())
     def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
 
-    @compensable(undo=_release, probe=_find, probe_by="key", lands_within=_WINDOW, visible_within=_WINDOW)
+    @compensable(undo=_release, probe=_find, probe_by="key", lands_within=_WINDOW, visible_within=_WINDOW, refusals=())
     def rent(account: str, item: str, step: StepContext) -> str:
         """The only tool with a probe."""
         return _call("rent", account, item, step, label=step.key)
@@ -228,19 +228,19 @@ def _declared() -> dict[Tool, BaseTool]:
     async def _ahold(account: str, item: str, step: StepContext, suffix: Annotated[str, InjectedToolArg] = "") -> str:
         return await _acall("hold", account, item + suffix, step)
 
-    hold = compensable(undo=_release)(StructuredTool.from_function(_hold, _ahold, "hold"))
+    hold = compensable(undo=_release, refusals=())(StructuredTool.from_function(_hold, _ahold, "hold"))
 
-    @compensable(undo=_release, approval="always")
+    @compensable(undo=_release, approval="always", refusals=())
     def pay(account: str, item: str, step: StepContext) -> str:
         """A tool that needs an approval."""
         return _call("pay", account, item, step)
 
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def mail(account: str, item: str, step: StepContext) -> str:
         """A tool that can't be undone."""
         return _call("mail", account, item, step)
 
-    @irreversible(approval="never", outbox=True)
+    @irreversible(approval="never", outbox=True, refusals=())
     def notify(account: str, item: str, step: StepContext) -> str:
         """A tool whose calls wait for the commit."""
         return _call("notify", account, item, step)

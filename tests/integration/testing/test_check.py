@@ -333,7 +333,7 @@ def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
 def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
     agency = Agency()
 
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def print_ticket(item: str) -> str:
         agency.seats -= 1
         return item

@@ -75,7 +75,7 @@ def test_a_finding_names_the_declaration_that_repairs_it(style: str) -> None:
 def test_a_tools_own_question_is_no_error_to_declare() -> None:
     booked: set[str] = set()
 
-    @compensable(undo=lambda call: booked.discard(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: booked.discard(call.result), interrupts_first=True, refusals=())
     def book(at: str) -> str:
         interrupt("Are you sure?")
         booked.add(at)

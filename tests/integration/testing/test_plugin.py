@@ -18,7 +18,7 @@ from countermand import Countermand, compensable
 BOOKED = []
 
 
-@compensable(undo=lambda call: BOOKED.remove(call.result))
+@compensable(undo=lambda call: BOOKED.remove(call.result), refusals=())
 def book(item: str) -> str:
     """Book an item."""
     BOOKED.append(item)
@@ -140,7 +140,7 @@ async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
     def release(call: Call[str]) -> None:
         held.remove(call.result)
 
-    @compensable(undo=release)
+    @compensable(undo=release, refusals=())
     async def hold_seat(seat: str) -> str:
         """Hold a seat."""
         held.append(seat)

@@ -9,7 +9,7 @@ from botocore.exceptions import ClientError
 from langchain_core.tools import ToolException
 from pydantic import BaseModel
 
-from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
 from tests.support.own_graphs import GO, Desk
 from tests.support.sdk_errors import NO_ANSWER, Provider, open_provider, with_boto3, with_httpx
 
@@ -85,7 +85,7 @@ def test_a_call_in_an_except_block_is_still_refused(sagas: Countermand, desk: De
 def test_a_429_does_not_repeat_an_earlier_write(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [200, 429]
 
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, refusals=(ToolRefused,))
     def order(what: str) -> str:
         with_httpx(provider.url)
         with_httpx(provider.url)

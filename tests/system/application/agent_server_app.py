@@ -15,7 +15,7 @@ from langchain_core.tools import BaseTool, ToolException, tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
-from countermand import Call, Countermand, compensable, read_only
+from countermand import Call, Countermand, ToolRefused, compensable, read_only
 from countermand.testing import until
 from tests.support.own_graphs import Obedient
 
@@ -34,14 +34,14 @@ def _cancel(call: Call[str]) -> None:
     Path(call.result).rename(Path(call.result).with_suffix(".cancelled"))
 
 
-@compensable(undo=_cancel)
+@compensable(undo=_cancel, refusals=(ToolRefused,))
 @tool
 def book(what: str) -> str:
     """Book something."""
     return _book(what)
 
 
-@compensable(undo=_cancel, approval="always")
+@compensable(undo=_cancel, approval="always", refusals=(ToolRefused,))
 @tool
 def buy(what: str) -> str:
     """Book something that a person has to approve."""

@@ -53,7 +53,7 @@ def _cancel(call: Call) -> None:
         Path(booking).unlink()
 
 
-@compensable(undo=_cancel, undo_by="key")
+@compensable(undo=_cancel, undo_by="key", refusals=())
 def keyed(what: str, idempotency_key: str) -> str:
     """Book once for each key."""
     return _book(f"{what}.{idempotency_key}.once")
@@ -67,6 +67,7 @@ def keyed(what: str, idempotency_key: str) -> str:
     visible_within=timedelta(seconds=2),
     # The attempt of a killed worker counts as running for this long.
     timeout=timedelta(seconds=5),
+    refusals=(),
 )
 def probed(what: str, call: StepContext) -> str:
     """Book each time."""

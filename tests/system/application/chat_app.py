@@ -44,14 +44,14 @@ def _find(call: Call) -> str | None:
     return call.args["what"] if Path(call.args["what"]).exists() else None
 
 
-@compensable(undo=_cancel, probe=_find, lands_within=PROMPT, visible_within=PROMPT)
+@compensable(undo=_cancel, probe=_find, lands_within=PROMPT, visible_within=PROMPT, refusals=())
 def rent(what: str) -> str:
     with _dangerous():
         Path(what).touch(exist_ok=False)
     return what
 
 
-@compensable(undo=_cancel, probe=_find, lands_within=PROMPT, visible_within=PROMPT, approval="always")
+@compensable(undo=_cancel, probe=_find, lands_within=PROMPT, visible_within=PROMPT, approval="always", refusals=())
 def rent_if_approved(what: str) -> str:
     Path(what).touch(exist_ok=False)
     return what

@@ -57,13 +57,13 @@ def _book(order: str, what: str, key: str) -> str:
 
 
 # A call is held while a test brings its other orders to their points, which takes long on a busy machine.
-@compensable(undo=cancel, undo_by="fenced_key", timeout=timedelta(minutes=5))
+@compensable(undo=cancel, undo_by="fenced_key", timeout=timedelta(minutes=5), refusals=())
 def book(order: str, what: str, idempotency_key: str) -> str:
     """Book something."""
     return _book(order, what, idempotency_key)
 
 
-@compensable(undo=cancel, undo_by="fenced_key", approval="always")
+@compensable(undo=cancel, undo_by="fenced_key", approval="always", refusals=())
 def book_approved(order: str, what: str, idempotency_key: str) -> str:
     """Book something dear."""
     return _book(order, what, idempotency_key)
@@ -75,7 +75,9 @@ def _find(call: Call) -> str | None:
     return what if any(folder.glob(f"{what}.*.booked")) else None
 
 
-@compensable(undo=cancel, probe=_find, lands_within=timedelta(seconds=10), visible_within=timedelta(seconds=10))
+@compensable(
+    undo=cancel, probe=_find, lands_within=timedelta(seconds=10), visible_within=timedelta(seconds=10), refusals=()
+)
 def book_probed(order: str, what: str, call: StepContext) -> str:
     """Book something at a provider without keys."""
     reach(order, "probed") if (booked := _book(order, what, call.key)) == "hotel" else None

@@ -67,7 +67,7 @@ def _cancel_by_key(call: Call) -> None:
         _cancel(booking)
 
 
-@compensable(undo=lambda call: _cancel(call.result))
+@compensable(undo=lambda call: _cancel(call.result), refusals=())
 def bare(what: str) -> str:
     return _book(what, "", uuid.uuid4().hex)
 
@@ -79,17 +79,22 @@ def bare(what: str) -> str:
     lands_within=NO_DELAY,
     visible_within=NO_DELAY,
     timeout=TIMEOUT,
+    refusals=(),
 )
 def probed(what: str, call: StepContext) -> str:
     return _book(what, call.key, uuid.uuid4().hex)
 
 
-@compensable(undo=_cancel_by_key, undo_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT)
+@compensable(
+    undo=_cancel_by_key, undo_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT, refusals=()
+)
 def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 
 
-@compensable(undo=lambda call: _cancel(call.result), lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT)
+@compensable(
+    undo=lambda call: _cancel(call.result), lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT, refusals=()
+)
 def resent(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 

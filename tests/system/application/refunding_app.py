@@ -34,7 +34,7 @@ def _refund(order: str, key: str) -> str:
     return str(refund)
 
 
-@compensable(undo=_cancel, once_per="{args.order}")
+@compensable(undo=_cancel, once_per="{args.order}", refusals=())
 def bare_refund(order: str) -> str:
     return _refund(order, "")
 
@@ -46,6 +46,7 @@ def bare_refund(order: str) -> str:
     once_per="{args.order}",
     lands_within=timedelta(milliseconds=100),
     visible_within=timedelta(milliseconds=100),
+    refusals=(),
 )
 def probed_refund(order: str, call: StepContext) -> str:
     return _refund(order, call.key)

@@ -49,7 +49,7 @@ def check_out(call: Call[str]) -> None:
 
 if RELEASE == "renamed tool":
 
-    @compensable(undo=cancel, formerly="book_flight", once_per="{args.item}")
+    @compensable(undo=cancel, formerly="book_flight", once_per="{args.item}", refusals=())
     def reserve_seat(item: str) -> str:
         """Book a flight."""
         return _make(item)
@@ -59,7 +59,7 @@ elif RELEASE == "removed tool":
     fly = _make
 elif RELEASE == "changed argument":
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, refusals=())
     def book_flight(flight_number: str) -> str:  # pyright: ignore[reportRedeclaration]
         """Book a flight."""
         return _make(flight_number)
@@ -67,7 +67,7 @@ elif RELEASE == "changed argument":
     fly = book_flight
 else:
 
-    @compensable(undo=cancel, once_per="{args.item}")
+    @compensable(undo=cancel, once_per="{args.item}", refusals=())
     def book_flight(item: str) -> str:
         """Book a flight."""
         return _make(item)
@@ -75,13 +75,13 @@ else:
     fly = book_flight
 
 
-@compensable(undo=check_out, approval="always")
+@compensable(undo=check_out, approval="always", refusals=())
 def book_suite(item: str) -> str:
     """Book an expensive room."""
     return _make(item)
 
 
-@compensable(undo=check_out)
+@compensable(undo=check_out, refusals=())
 def book_room(item: str) -> str:
     """Book a room."""
     return _make(item)

@@ -20,7 +20,7 @@ def _remove(call: Call[str]) -> None:
     Path(call.result).unlink()
 
 
-@compensable(undo=_remove)
+@compensable(undo=_remove, refusals=())
 def act_on_order(folder: str, action: str) -> str:
     """Each call leaves a file of its own."""
     effect = Path(folder, f"{action}.{uuid.uuid4().hex}.effect")

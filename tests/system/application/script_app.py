@@ -25,7 +25,7 @@ def _cancel(call: Call[str]) -> None:
     Path(call.result).rename(f"{call.result}.cancelled")
 
 
-@compensable(undo=_cancel)
+@compensable(undo=_cancel, refusals=())
 def book_seat(folder: str) -> str:
     booking = Path(folder) / f"{uuid.uuid4().hex}.booked"
     booking.touch()

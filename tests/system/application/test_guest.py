@@ -30,7 +30,7 @@ before = attributes()
 from countermand import Countermand, SagaRolledBack, irreversible
 from tests.support.own_graphs import GO, THREAD, Desk
 
-@irreversible
+@irreversible(refusals=())
 def pay() -> str:
     return "paid"
 

@@ -47,7 +47,7 @@ def by_result(amount: int) -> Hold:
     add(-amount)
     return Hold(amount)
 
-@compensable(undo=lambda call: add(call.result.count))
+@compensable(undo=lambda call: add(call.result.count), refusals=())
 def by_object(amount: int):
     add(-amount)
     return Receipt()
@@ -84,7 +84,7 @@ def main(command, *arguments):
                 os._exit(0)
         main("idle")
     elif command == "stall":
-        @compensable(undo=lambda _: add(1))
+        @compensable(undo=lambda _: add(1), refusals=())
         def compute():
             add(-1)
             ctypes.PyDLL(None).sleep(12)  # PyDLL keeps the GIL.

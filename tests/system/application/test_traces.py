@@ -27,7 +27,7 @@ def search(item: str) -> str:
     return "a secret offer"
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=())
 @tool
 def book(item: str) -> str:
     "Book."

@@ -41,6 +41,7 @@ def _cancel(call: Call[str]) -> None:
     timeout=timedelta(seconds=20),
     lands_within=timedelta(milliseconds=100),
     visible_within=timedelta(milliseconds=100),
+    refusals=(),
 )
 def make(what: str, call: StepContext) -> str:
     """The provider has no idempotency keys: each call has an effect of its own."""

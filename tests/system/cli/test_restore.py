@@ -23,7 +23,7 @@ from countermand.tools import ListedEffect
 async def booked():
     return [ListedEffect(key=file.read_text(), kind="booking", id=file.name) for file in Path("booked").iterdir()]
 
-@compensable(undo=lambda call: Path("booked", call.result).unlink(missing_ok=True), list_effects=booked)
+@compensable(undo=lambda call: Path("booked", call.result).unlink(missing_ok=True), list_effects=booked, refusals=())
 def book(item: str, idempotency_key: str) -> str:
     """Book an item."""
     Path("booked", item).write_text(idempotency_key)

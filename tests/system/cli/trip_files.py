@@ -27,7 +27,7 @@ def _cancel(call: Call) -> None:
     Path(os.environ["TRIP_FOLDER"], f"{call.args['what']}.booked").unlink(missing_ok=True)
 
 
-@compensable(undo=_cancel)
+@compensable(undo=_cancel, refusals=())
 def book(what: str) -> str:
     if what == "car":
         raise ToolRefused("no cars left")

@@ -270,7 +270,7 @@ def open_account(card: str) -> dict[str, str]:
     return {"apiKey": PLANTED["result"], "card": card}
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=())
 def log_in(how: str) -> str:
     """Log in."""
     raise (ToolRefused if how == "refusal" else RuntimeError)(f"{SETTING} at db?password={PLANTED['error']}")

@@ -32,14 +32,14 @@ def reverse(call: Call[str]) -> None:
     post(f"undo {call.result}")
 
 
-@compensable(undo=reverse)
+@compensable(undo=reverse, refusals=())
 @tool
 def reserve(what: str) -> str:
     """Reserve the stock of an order."""
     return post(f"reserve {what}")
 
 
-@compensable(undo=reverse)
+@compensable(undo=reverse, refusals=())
 @tool
 def charge(what: str) -> str:
     """Charge for an order."""

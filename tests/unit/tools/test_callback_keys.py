@@ -77,7 +77,7 @@ def finish(task: str, user_id: Annotated[str, InjectedToolArg]) -> str:
 
 
 async def test_asking_for_an_injected_argument_points_to_the_principal() -> None:
-    declared: Any = compensable(undo=lambda call: call.args["user_id"])(finish).declaration
+    declared: Any = compensable(undo=lambda call: call.args["user_id"], refusals=())(finish).declaration
 
     with pytest.raises(ToolRefused, match=r"has no 'user_id'.*use call\.principal"):
         await declared.undo(UNDO, declared.args(task="milk"), None)
@@ -85,4 +85,4 @@ async def test_asking_for_an_injected_argument_points_to_the_principal() -> None
 
 def test_an_injected_argument_names_no_object() -> None:
     with pytest.raises(ToolDeclarationError, match=r"'args\.user_id' is not one of its arguments"):
-        restorable(read=lambda _: {}, write=lambda _: None, locks="tasks:{args.user_id}")(finish)
+        restorable(read=lambda _: {}, write=lambda _: None, locks="tasks:{args.user_id}", refusals=())(finish)

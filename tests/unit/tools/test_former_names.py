@@ -16,7 +16,7 @@ def declare(name: str, formerly: Any = ()) -> DeclaredTool:  # noqa: ANN401 - al
         return city
 
     call.__name__ = name
-    return compensable(undo=lambda _: None, formerly=formerly)(call)
+    return compensable(undo=lambda _: None, formerly=formerly, refusals=())(call)
 
 
 def test_a_worker_serves_a_renamed_tool_under_all_its_names() -> None:

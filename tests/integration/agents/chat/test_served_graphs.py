@@ -241,7 +241,7 @@ async def test_a_turns_next_run_knows_the_ids_that_its_last_has_read(
     def get_wallet() -> dict[str, str]:
         return {"card_id": "mine"}
 
-    @compensable(undo=lambda call: desk.cancel(call.result), ids={"card_id": "card"})
+    @compensable(undo=lambda call: desk.cancel(call.result), ids={"card_id": "card"}, refusals=())
     def pay(card_id: str) -> object:
         return desk.reserve(card_id)
 

@@ -29,9 +29,9 @@ class Billing:
     loses_response: bool = False
 
     def __post_init__(self) -> None:
-        self.tool = compensable(undo=lambda call: self.void(call.result), lands_within=_SOON, visible_within=_SOON)(
-            self.invoice
-        )
+        self.tool = compensable(
+            undo=lambda call: self.void(call.result), lands_within=_SOON, visible_within=_SOON, refusals=()
+        )(self.invoice)
 
     def invoice(self, customer: str) -> str:
         """Write an invoice."""

@@ -56,7 +56,7 @@ async def test_after_a_stop_the_next_message_is_no_answer(sagas: Countermand, de
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    @compensable(undo=lambda _: None, approval="always")
+    @compensable(undo=lambda _: None, approval="always", refusals=())
     async def pay(what: str) -> str:
         loop.call_soon_threadsafe(started.set)
         await stopped.wait()
@@ -82,7 +82,7 @@ async def test_after_a_stop_the_next_message_is_no_answer(sagas: Countermand, de
 def test_the_question_of_a_subagent_reaches_the_chat(sagas: Countermand, has_own_thread: bool, catches: bool) -> None:
     desk = Desk()
     asking = Desk()
-    pay = compensable(undo=lambda call: asking.cancel(call.result), approval="always")(asking.reserve)
+    pay = compensable(undo=lambda call: asking.cancel(call.result), approval="always", refusals=())(asking.reserve)
     subagent = desk.agent(
         "book:seat", "reserve:fare", tools=[pay], checkpointer=InMemorySaver() if has_own_thread else None
     )

@@ -87,7 +87,7 @@ async def test_a_reader_of_events_gets_a_rollback_as_an_error(sagas: Countermand
 
 def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: Desk) -> None:
     shown = threading.Event()
-    hold = compensable(undo=lambda call: shown.wait(60) and desk.cancel(call.result))(desk.reserve)
+    hold = compensable(undo=lambda call: shown.wait(60) and desk.cancel(call.result), refusals=())(desk.reserve)
     agent = sagas.wrap(desk.agent("reserve:seat", "book:room", "book:car", tools=[hold]), progress=True)
     events = list[Any]()
 
@@ -152,7 +152,10 @@ def test_declared_functions_decide_about_results(sagas: Countermand, desk: Desk)
 
 def test_a_call_with_a_cost_is_replaced_only_by_a_declared_alternative(sagas: Countermand, desk: Desk) -> None:
     pay = compensable(
-        undo=lambda call: desk.cancel(call.result), price=lambda _: Money(amount=1, currency="eur"), alternatives=[]
+        undo=lambda call: desk.cancel(call.result),
+        price=lambda _: Money(amount=1, currency="eur"),
+        alternatives=[],
+        refusals=(),
     )(desk.reserve)
 
     with pytest.raises(SagaRolledBack, match=r"declare alternatives=\['what'\]"):

@@ -78,7 +78,7 @@ def _roll_back(sagas: Countermand, *calls: Any) -> str:
 
 
 def test_the_undos_of_a_block_see_its_open_transaction(sagas: Countermand, shop: Shop) -> None:
-    order = compensable(undo=shop.cancel, undoable=lambda call: call.result in shop.orders)(shop.order)
+    order = compensable(undo=shop.cancel, undoable=lambda call: call.result in shop.orders, refusals=())(shop.order)
 
     with shop.request():
         state = _roll_back(sagas, lambda: order("lamp"), lambda: order("rug"))
@@ -87,7 +87,7 @@ def test_the_undos_of_a_block_see_its_open_transaction(sagas: Countermand, shop:
 
 
 def test_the_undo_of_a_graph_sees_its_open_transaction(sagas: Countermand, shop: Shop) -> None:
-    order = compensable(undo=shop.cancel)(shop.order)
+    order = compensable(undo=shop.cancel, refusals=())(shop.order)
 
     def buy(_state: object) -> None:
         order("lamp")
@@ -103,6 +103,7 @@ def test_an_update_is_read_and_restored_in_the_open_transaction(sagas: Counterma
         read=lambda call: {"amount": shop.orders[call.args["item"]]},
         write=lambda call: shop.set_amount(call.args["item"], call.value["amount"]),
         locks="order:{args.item}",
+        refusals=(),
     )(shop.set_amount)
 
     with shop.request():
@@ -113,7 +114,7 @@ def test_an_update_is_read_and_restored_in_the_open_transaction(sagas: Counterma
 
 
 def test_a_probe_finds_an_effect_in_the_open_transaction(sagas: Countermand, shop: Shop) -> None:
-    @compensable(undo=shop.cancel, probe=lambda _: "lamp" if "lamp" in shop.orders else None)
+    @compensable(undo=shop.cancel, probe=lambda _: "lamp" if "lamp" in shop.orders else None, refusals=())
     def order(item: str) -> str:
         shop.order(item)
         raise TimeoutError
@@ -125,7 +126,7 @@ def test_a_probe_finds_an_effect_in_the_open_transaction(sagas: Countermand, sho
 
 
 def test_the_resend_for_an_undo_sees_the_open_transaction(sagas: Countermand, shop: Shop) -> None:
-    @compensable(undo=shop.cancel, idempotent=True)
+    @compensable(undo=shop.cancel, idempotent=True, refusals=())
     def order(item: str, idempotency_key: str) -> str:
         if item not in shop.orders:
             shop.order(item)
@@ -139,7 +140,7 @@ def test_the_resend_for_an_undo_sees_the_open_transaction(sagas: Countermand, sh
 
 
 def test_the_undo_of_another_threads_call_is_not_lost_with_the_request(sagas: Countermand, shop: Shop) -> None:
-    order = compensable(undo=shop.cancel)(shop.order)
+    order = compensable(undo=shop.cancel, refusals=())(shop.order)
 
     with shop.request(end="ROLLBACK"):
         # Like ``ToolNode``, this makes its calls in a pool.
@@ -157,7 +158,7 @@ def test_the_reason_for_a_rollback_is_no_part_of_an_undos_error(sagas: Counterma
             raise errors.pop()
         shop.cancel(call)
 
-    order = compensable(undo=cancel)(shop.order)
+    order = compensable(undo=cancel, refusals=())(shop.order)
     with shop.request():
         state = _roll_back(sagas, lambda: order("lamp"))
 
@@ -174,7 +175,7 @@ def test_an_undo_that_hangs_in_its_caller_is_retried_in_the_background(sagas: Co
             shop.cancel(call)
             undone.set()
 
-    order = compensable(undo=cancel, timeout=timedelta(seconds=1))(shop.order)
+    order = compensable(undo=cancel, timeout=timedelta(seconds=1), refusals=())(shop.order)
 
     assert (_roll_back(sagas, lambda: order("lamp")), shop.orders) == ("compensated", {})
 
@@ -184,7 +185,7 @@ async def test_a_background_undo_does_not_inherit_a_broken_connection(sagas: Cou
         shop.cancel(call)
         shop.connection.close()
 
-    order = compensable(undo=cancel)(shop.order)
+    order = compensable(undo=cancel, refusals=())(shop.order)
 
     async def buy() -> None:
         async with sagas.transaction():

@@ -259,6 +259,7 @@ def test_a_siblings_change_of_a_quantity_is_not_taken_for_a_lost_payout(sagas: C
         locks=lock,
         lands_within=timedelta(seconds=2),
         visible_within=SOON,
+        refusals=(),
     )
     def pay_out() -> str:
         if not is_sent.is_set():

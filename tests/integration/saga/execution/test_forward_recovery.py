@@ -111,7 +111,7 @@ async def test_a_resend_that_is_due_between_a_nodes_timeout_and_its_retry_is_lef
     executions: list[MessagesState] = []
     keys: set[str] = set()
 
-    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=2)
+    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=2, refusals=())
     async def order_late(what: str, idempotency_key: str) -> str:
         """Lose each answer until the node is retried."""
         keys.add(idempotency_key)
@@ -134,7 +134,7 @@ async def test_a_resend_that_is_due_between_a_nodes_timeout_and_its_retry_is_lef
 def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand) -> None:
     requests: list[str] = []
 
-    @compensable(undo=lambda _: None, undo_by="fenced_key")
+    @compensable(undo=lambda _: None, undo_by="fenced_key", refusals=())
     def overloaded(what: str, idempotency_key: str) -> str:
         """Ask for a retry at once."""
         requests.append(f"{what} {idempotency_key}")
@@ -348,7 +348,7 @@ def test_reads_outlast_an_outage_too(sagas: Countermand, api: FlakyApi) -> None:
 async def test_a_retry_overtakes_an_attempt_that_hangs(sagas: Countermand) -> None:
     keys: list[str] = []
 
-    @compensable(undo=lambda _: None, undo_by="key", timeout=timedelta(seconds=0.5))
+    @compensable(undo=lambda _: None, undo_by="key", timeout=timedelta(seconds=0.5), refusals=())
     async def charge(what: str, idempotency_key: str) -> str:
         """Charge a card."""
         keys.append(idempotency_key)
@@ -370,6 +370,7 @@ async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Counte
         lands_within=WINDOW,
         visible_within=WINDOW,
         timeout=timedelta(seconds=0.5),
+        refusals=(),
     )
     async def file_ticket(what: str, call: StepContext) -> str:
         """File a ticket."""
@@ -405,7 +406,7 @@ async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand
 async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: Countermand) -> None:
     attempts: list[StepContext] = []
 
-    @compensable(undo=lambda _: None, probe=lambda _: None, lands_within=WINDOW, visible_within=WINDOW)
+    @compensable(undo=lambda _: None, probe=lambda _: None, lands_within=WINDOW, visible_within=WINDOW, refusals=())
     def open_ticket(what: str, call: StepContext) -> str:
         """Open a ticket."""
         attempts.append(call)
@@ -431,7 +432,7 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
 async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:
     have_committed, attempts = threading.Event(), list[StepContext]()
 
-    @compensable(undo=lambda _: None, probe=lambda _: "a", probe_by="key", timeout=timedelta(seconds=0.3))
+    @compensable(undo=lambda _: None, probe=lambda _: "a", probe_by="key", timeout=timedelta(seconds=0.3), refusals=())
     def rent_server(what: str, call: StepContext) -> str:
         """Rent a server."""
         attempts.append(call)
@@ -453,7 +454,9 @@ async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported
 def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: Countermand) -> None:
     servers: list[str] = []
 
-    @compensable(undo=lambda _: servers.clear(), probe=lambda _: bool(servers), timeout=timedelta(seconds=0.3))
+    @compensable(
+        undo=lambda _: servers.clear(), probe=lambda _: bool(servers), timeout=timedelta(seconds=0.3), refusals=()
+    )
     def create_server(what: str) -> str:
         """Create a server."""
         # Its SDK waits for a lost request, and then retries.

@@ -101,7 +101,7 @@ async def test_a_disconnect_refunds_a_charge_without_an_answer(app: Countermand,
 async def test_so_does_a_failed_sibling(app: Countermand) -> None:
     bank = Bank()
 
-    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=1)
+    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=1, refusals=())
     async def ship(what: str, idempotency_key: str) -> str:
         await until(bank.was_called)
         raise TimeoutError(what, idempotency_key)
@@ -193,7 +193,7 @@ async def test_a_pending_run_has_resume_within(sagas: Countermand, desk: Desk, r
     attempts: list[float] = []
     window = lease = timedelta(seconds=2)
 
-    @irreversible(approval="never", probe=lambda _: None, lands_within=window, visible_within=BRIEF)
+    @irreversible(approval="never", probe=lambda _: None, lands_within=window, visible_within=BRIEF, refusals=())
     def mail(what: str) -> str:
         attempts.append(time.monotonic())
         if len(attempts) == 1:

@@ -65,7 +65,7 @@ class Shop:
             self.status = "new"
             return what
 
-        @compensable(undo=self._refund, independent_undo=is_hold)
+        @compensable(undo=self._refund, independent_undo=is_hold, refusals=())
         def pay(what: str) -> str:
             """Pay for it."""
             self.is_paid = True
@@ -275,7 +275,13 @@ async def test_an_undo_that_has_answered_is_repeated_only_by_id(
         cart.append(call.args["what"])
         return UndoResult(effective=False)
 
-    @compensable(undo=remove, undo_by=undo_by, probe=(lambda _: bool(cart)) if has_probe else None, visible_within=SOON)
+    @compensable(
+        undo=remove,
+        undo_by=undo_by,
+        probe=(lambda _: bool(cart)) if has_probe else None,
+        visible_within=SOON,
+        refusals=(),
+    )
     def add(what: str) -> str:
         """Add an item."""
         return what

@@ -25,6 +25,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     SagaState,
+    ToolRefused,
     UndoResult,
     compensable,
 )
@@ -97,6 +98,7 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
         probe=lambda call: cloud.find(call.args["name"]),
         lands_within=PROMPT,
         visible_within=PROMPT,
+        refusals=(ToolRefused,),
     )(cloud.start)
 
     rolled_back = roll_back(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
@@ -116,6 +118,7 @@ async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sa
         probe_by="key",
         lands_within=PROMPT,
         visible_within=PROMPT,
+        refusals=(ToolRefused,),
     )
     def start(idempotency_key: str) -> str:
         cloud.start(idempotency_key)
@@ -136,6 +139,7 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
         probe=lambda call: not cloud.answers and next(looks, True) and cloud.find(call.args["name"]),
         lands_within=PROMPT,
         visible_within=PROMPT,
+        refusals=(ToolRefused,),
     )(cloud.start)
     looks = iter([False])
 
@@ -147,7 +151,11 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
 async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
     cloud = Cloud([NOT_FOUND], [])
     start = compensable(
-        undo=lambda call: cloud.delete(call.args["name"]), undo_by="id", lands_within=PROMPT, visible_within=PROMPT
+        undo=lambda call: cloud.delete(call.args["name"]),
+        undo_by="id",
+        lands_within=PROMPT,
+        visible_within=PROMPT,
+        refusals=(ToolRefused,),
     )(cloud.start)
 
     first = roll_back(sagas, lambda: start("web"))
@@ -160,7 +168,9 @@ async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Counterma
 def test_reports_and_the_audit_log_tell_a_verified_undo_from_one_that_returned(sagas: Countermand, desk: Desk) -> None:
     cloud = Cloud([], [])
     start = compensable(
-        undo=lambda call: cloud.delete(call.args["name"]), probe=lambda call: cloud.find(call.args["name"])
+        undo=lambda call: cloud.delete(call.args["name"]),
+        probe=lambda call: cloud.find(call.args["name"]),
+        refusals=(ToolRefused,),
     )(cloud.start)
 
     report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
@@ -201,7 +211,9 @@ class Trips:
         if style == "by_key":
             return compensable(undo=lambda call: self.booked.pop(call.key, None), undo_by="key")(by_key)
         function = {"says_so": says_so, "times_out": times_out}[style]
-        return compensable(undo=lambda call: self.booked.pop(call.result["id"], None))(function)
+        return compensable(undo=lambda call: self.booked.pop(call.result["id"], None), refusals=(ToolRefused,))(
+            function
+        )
 
 
 @pytest.mark.parametrize("style", ["by_key", "says_so"])
@@ -304,7 +316,9 @@ def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Counterman
     statuses = ["succeeded", "failed"]
 
     @compensable(
-        undo=lambda _: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None), undo_by="id"
+        undo=lambda _: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None),
+        undo_by="id",
+        refusals=(ToolRefused,),
     )
     def charge() -> str:
         return "pi_1"

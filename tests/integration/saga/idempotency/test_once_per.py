@@ -167,7 +167,7 @@ def test_a_redelivered_request_gets_its_repeats_again(sagas: Countermand, desk: 
 def test_values_are_compared_with_their_defaults(sagas: Countermand, ada: Principal) -> None:
     refunded: list[object] = []
 
-    @irreversible(once_per="{args.order}:{args.line}", approval="never")
+    @irreversible(once_per="{args.order}:{args.line}", approval="never", refusals=())
     def refund(order: Any, line: int = 1, reason: str = "") -> str:
         refunded.append((order, line))
         return reason
@@ -185,7 +185,7 @@ def test_parallel_calls_of_one_saga_have_one_effect(sagas: Countermand, desk: De
 
 
 def test_parallel_irreversible_calls_keep_their_artifact(sagas: Countermand, desk: Desk, ada: Principal) -> None:
-    @irreversible(once_per="{args.what}", approval="never")
+    @irreversible(once_per="{args.what}", approval="never", refusals=())
     @as_tool(response_format="content_and_artifact")
     def ship(what: str) -> tuple[str, int]:
         """Ship something."""
@@ -317,7 +317,7 @@ async def test_an_operator_decides(
 def test_a_repeat_needs_no_approval_or_budget_and_is_no_pivot(sagas: Countermand, ada: Principal, outbox: bool) -> None:
     sent, desk = list[str](), Desk()
 
-    @irreversible(once_per="{args.what}", outbox=outbox)
+    @irreversible(once_per="{args.what}", outbox=outbox, refusals=())
     def send(what: str) -> str:
         sent.append(what)
         return "sent"
@@ -449,13 +449,13 @@ def test_a_renamed_tool_keeps_its_actions(sagas: Countermand, ada: Principal) ->
     def take_back(call: Call) -> None:
         refunds.remove(call.args["order"])
 
-    @compensable(undo=take_back, once_per="{args.order}")
+    @compensable(undo=take_back, once_per="{args.order}", refusals=())
     def pay_back(order: str) -> str:
         """Refund an order."""
         refunds.append(order)
         return order
 
-    @compensable(undo=take_back, once_per="{args.order}", formerly="pay_back")
+    @compensable(undo=take_back, once_per="{args.order}", formerly="pay_back", refusals=())
     def refund_order(order: str) -> str:
         """Refund an order."""
         refunds.append(order)

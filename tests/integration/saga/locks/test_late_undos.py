@@ -139,7 +139,7 @@ async def test_so_it_is_after_the_saga_was_stopped(on_loopback: Countermand, sto
     async def is_stopped() -> bool:
         return bool(rollbacks)
 
-    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR)(cart.put)
+    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR, refusals=())(cart.put)
     on_loopback.add(put)
     with suppress(CountermandError):
         await asyncio.to_thread(roll_back, on_loopback, put, "lamp")
@@ -223,7 +223,7 @@ async def test_an_attempt_that_an_operator_has_cut_off_may_land_too(on_loopback:
             await asyncio.Future[None]()
         cart.put("nothing")
 
-    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR)(cart.put)
+    put = compensable(undo=empty, locks=cart.lock, lands_within=HOUR, refusals=())(cart.put)
     rolled_back = roll_back(on_loopback, put, "lamp")
     is_reachable.set()
     await asyncio.to_thread(is_sent.wait)

@@ -25,7 +25,7 @@ from tests.support.temporal.workflow_run import WorkflowRun
 MOMENT = timedelta(milliseconds=10)
 
 
-@compensable(undo=lambda _: None, locks="page:{args.what}")
+@compensable(undo=lambda _: None, locks="page:{args.what}", refusals=())
 def edit_page(what: str) -> str:
     """Edit a page."""
     return what

@@ -164,7 +164,9 @@ def test_a_probe_may_call_a_read_that_declares_owns(sagas: Countermand) -> None:
     def find_order(what: str) -> str | None:
         return what if what in orders else None
 
-    @compensable(undo=lambda call: orders.discard(call.result), probe=lambda call: find_order(call.args["what"]))
+    @compensable(
+        undo=lambda call: orders.discard(call.result), probe=lambda call: find_order(call.args["what"]), refusals=()
+    )
     def order(what: str) -> str:
         orders.add(what)
         raise TimeoutError

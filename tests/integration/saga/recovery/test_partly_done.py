@@ -37,7 +37,7 @@ def book_trip(call: StepContext, padding: int) -> dict[str, str]:
     raise PartlyDone("no answer", result={"booked": "flight", "terms": "x " * padding}) from TimeoutError()
 
 
-@irreversible(probe=lambda _: "sent", approval="never")
+@irreversible(probe=lambda _: "sent", approval="never", refusals=())
 def send_invitations() -> str:
     raise PartlyDone("the second address is wrong")
 

@@ -95,8 +95,8 @@ def test_the_models_tool_does_not_reach_past_the_last_order(desk: Desk, tmp_path
         """Hand something over."""
         return what
 
-    give = irreversible(approval="never")(tool("give")(hand_over))
-    ship = compensable(undo=lambda _: False)(tool("ship")(hand_over))
+    give = irreversible(approval="never", refusals=())(tool("give")(hand_over))
+    ship = compensable(undo=lambda _: False, refusals=())(tool("ship")(hand_over))
     with Countermand(desk.book, give, ship, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
         agent: Any = create_agent(Obedient(script=()), [desk.book, give, ship, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
         chat = sagas.chat(sagas.serve(agent, name="desk"))
@@ -133,7 +133,7 @@ def test_a_repeat_stands_for_the_order_whose_result_it_got(
 ) -> None:
     booked: list[str] = []
 
-    @compensable(undo=lambda call: booked.remove(call.result), once_per="{args.what}")
+    @compensable(undo=lambda call: booked.remove(call.result), once_per="{args.what}", refusals=())
     def book(what: str) -> str:
         """Book something."""
         booked.append(what)

@@ -301,7 +301,10 @@ async def test_an_earlier_irreversible_call_excuses_no_undo(sagas: Countermand) 
         """Debit the account."""
         bank["balance"] -= int(item)
 
-    tools = [irreversible(approval="never")(tool("pay")(debit)), compensable(undo=lambda _: None)(tool("hold")(debit))]
+    tools = [
+        irreversible(approval="never", refusals=())(tool("pay")(debit)),
+        compensable(undo=lambda _: None, refusals=())(tool("hold")(debit)),
+    ]
     graph = sagas.wrap(create_agent(Model(shop=Shop()), tools, checkpointer=InMemorySaver()))
     path = await recorded(sagas, graph, "pay:5", "hold:10")
 

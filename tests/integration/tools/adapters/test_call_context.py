@@ -121,7 +121,7 @@ async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Counterma
     def write(call: Call) -> None:
         order.update(call.value)
 
-    @restorable(read=lambda _: {**order}, write=write, locks="order:{args.order_id}", sets=sets, owns=owns)
+    @restorable(read=lambda _: {**order}, write=write, locks="order:{args.order_id}", sets=sets, owns=owns, refusals=())
     async def close_order(order_id: str) -> str:
         order["status"] = "closed"
         return order_id
@@ -205,4 +205,4 @@ def test_a_queued_call_may_not_lose_an_injected_argument_to_its_default() -> Non
         return f"{account} to {to}"
 
     with pytest.raises(ToolDeclarationError, match="no graph can fill 'account'"):
-        irreversible(outbox=True)(send)
+        irreversible(outbox=True, refusals=())(send)

@@ -201,7 +201,7 @@ def test_untrusted_text_chooses_no_inner_effect(sagas: Countermand, is_read_befo
 
 def test_no_undo_covers_an_irreversible_call(sagas: Countermand) -> None:
     diary = Diary()
-    book = irreversible(approval="never")(diary.book)
+    book = irreversible(approval="never", refusals=())(diary.book)
 
     with pytest.raises(SagaRolledBack, match="rule 'irreversible'") as rolled_back, sagas.transaction():
         diary.outer(lambda: book("9"))()

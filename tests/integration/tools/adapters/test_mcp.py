@@ -24,6 +24,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     SagaState,
+    ToolRefused,
     compensable,
     read_only,
 )
@@ -300,7 +301,9 @@ async def test_arguments_and_keys_may_have_any_spelling(sagas: Countermand) -> N
         arguments = {"from": call.args["from"], "note": call.args["note"], "Idempotency-Key": call.undo_key}
         await call_tool(move_back, originalKey=call.key, **arguments)
 
-    move = compensable(undo=undo, undo_by="key")(described("move", "from", "shelf", "idempotencyKey"))
+    move = compensable(undo=undo, undo_by="key", refusals=(ToolRefused,))(
+        described("move", "from", "shelf", "idempotencyKey")
+    )
 
     key = (await roll_back(sagas, move, {"from": "A", "note": None})).steps[0].key
 
@@ -316,6 +319,8 @@ async def test_a_function_undoes_a_call_by_a_field_of_its_result(
     async def undo(call: Call[tuple[object, dict[str, JsonObject]]]) -> None:
         await call_tool(tools["refund_payment"], payment_id=call.result[1]["structured_content"]["payment_id"])
 
-    report = await roll_back(sagas, compensable(undo=undo)(tools["charge_once"]), {"amount": 5})
+    report = await roll_back(
+        sagas, compensable(undo=undo, refusals=(ToolRefused,))(tools["charge_once"]), {"amount": 5}
+    )
 
     assert (report.state, [kind for _, kind in shop.ledger], shop.paid) == (SagaState.COMPENSATED, ["do", "undo"], {})

@@ -128,7 +128,7 @@ async def test_every_shape_works_as_before_and_is_undone(sagas: Countermand, asy
         undone.append(call.result)
 
     tools = [Tool("single_input", plain, "Book."), *TOOLS]
-    declared = [compensable(undo=undo)(shape) for shape in tools]
+    declared = [compensable(undo=undo, refusals=())(shape) for shape in tools]
     with suppress(SagaRolledBack), sagas.transaction():
         seen = await _conversation(declared, sagas, asynchronous=asynchronous)
         raise LookupError
@@ -176,7 +176,7 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
     def release(call: Call) -> None:
         held.remove(call.args["what"])
 
-    @compensable(undo=release)
+    @compensable(undo=release, refusals=())
     def hold(what: str) -> object:
         held.append(what)
         return object()
@@ -207,7 +207,7 @@ def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Co
         held.append(given.get("what"))
 
     schema = {"type": "object", "properties": {"what": {"type": "string"}}, "required": ["what"]}
-    declared = compensable(undo=release)(
+    declared = compensable(undo=release, refusals=())(
         StructuredTool(name="hold", description="Hold.", args_schema=schema, func=hold)
     )
     model = ScriptedModel.calling("hold", invalid, {"what": "seat"})

@@ -9,7 +9,7 @@ import pytest
 from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
-from countermand import Call, SagaReport, SagaState, compensable
+from countermand import Call, SagaReport, SagaState, ToolRefused, compensable
 from countermand.operations import settled
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, ProbeResult
@@ -63,6 +63,7 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
             probe=_finds_nothing,
             probe_by="key",
             max_attempts=3,
+            refusals=(ToolRefused,),
         )(hold_behind_proxy).declaration
     )
 
@@ -140,7 +141,7 @@ async def test_a_thread_that_outlives_its_saga_is_undone(temporal_local: Client,
     def cancel_flight(call: Call[str]) -> None:
         cancelled.append(call.result)
 
-    @compensable(undo=cancel_flight, timeout=TIMEOUT)
+    @compensable(undo=cancel_flight, timeout=TIMEOUT, refusals=(ToolRefused,))
     @tool
     def book_flight() -> str:
         """Look for a fare, then book it."""
@@ -179,6 +180,8 @@ async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: Roll
 
     return_car.handle_tool_error = True
 
-    report = await roll_back(compensable(undo=lambda _: call_tool(return_car))(rent_car).declaration)
+    report = await roll_back(
+        compensable(undo=lambda _: call_tool(return_car), refusals=(ToolRefused,))(rent_car).declaration
+    )
 
     assert (report.state, cars, outages) == (SagaState.COMPENSATED, [], [])

@@ -94,7 +94,7 @@ async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable
 
 async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop: Shop) -> None:
     tools = await load_tools(shop.url)
-    charge = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="key")(tools["charge"])
+    charge = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="key", refusals=())(tools["charge"])
 
     async def amounts() -> object:
         return list(shop.paid.values())

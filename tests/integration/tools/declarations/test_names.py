@@ -127,9 +127,9 @@ def test_a_lock_names_a_field_of_a_model() -> None:
     def pay(orders: list[Order], by_item: dict[str, Order], cart: RootModel[str]) -> object:
         return orders, by_item, cart
 
-    irreversible(locks=["total:{args.orders.total}", "item:{args.by_item}", "cart:{args.cart}"])(pay)
+    irreversible(locks=["total:{args.orders.total}", "item:{args.by_item}", "cart:{args.cart}"], refusals=())(pay)
     with pytest.raises(ToolDeclarationError, match="has fields: name one"):
-        irreversible(locks="order:{args.orders}")(pay)
+        irreversible(locks="order:{args.orders}", refusals=())(pay)
 
 
 def test_the_default_of_a_json_schema_names_a_lock_and_an_action(sagas: Countermand) -> None:

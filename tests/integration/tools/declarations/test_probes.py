@@ -145,7 +145,9 @@ def test_a_revocation_undoes_by_id_what_a_probe_by_values_misses(sagas: Counterm
     def find(call: Call) -> Matches:
         return Matches({event: event for event, day in events.items() if day == call.args["day"]})
 
-    @compensable(undo=lambda call: events.pop(call.result, None), undo_by="id", probe=find, visible_within=SOON)
+    @compensable(
+        undo=lambda call: events.pop(call.result, None), undo_by="id", probe=find, visible_within=SOON, refusals=()
+    )
     def schedule(day: str) -> str:
         events["party"] = day
         return "party"

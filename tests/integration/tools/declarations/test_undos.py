@@ -125,7 +125,7 @@ def test_an_undo_that_returns_coroutines_in_a_dict_has_not_succeeded(sagas: Coun
     async def cancel(flight: str) -> None:
         booked.discard(flight)
 
-    @compensable(undo=lambda call: {call.result: cancel(call.result)})
+    @compensable(undo=lambda call: {call.result: cancel(call.result)}, refusals=())
     def book(flight: str) -> str:
         booked.add(flight)
         return flight

@@ -74,6 +74,7 @@ def test_code_gets_no_object_in_place_of_a_lost_result(sagas: Countermand, *, de
         sets=lambda call: call.args,
         result=(lambda call: call.value["id"]) if declares_result else None,
         locks=uuid.uuid4().hex,
+        refusals=(),
     )
     def rename(name: str) -> str:
         contact["name"] = name

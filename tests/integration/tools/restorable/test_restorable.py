@@ -125,6 +125,7 @@ def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
         locks=uuid.uuid4().hex,
         lands_within=timedelta(seconds=0.3),
         visible_within=timedelta(seconds=0.3),
+        refusals=(),
     )
     def retitle(title: str) -> str:
         return f"Accepted {title}."
@@ -421,6 +422,7 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
         locks=uuid.uuid4().hex,
         lands_within=PROMPT,
         visible_within=PROMPT,
+        refusals=(),
     )(tools["update_issue"])
 
     async def change() -> None:

@@ -160,7 +160,7 @@ def test_a_script_that_a_middleware_repeats_has_its_effects_once(sagas: Counterm
 def test_a_pivot_waits_for_the_other_effects_of_its_message(
     sagas: Countermand, desk: Desk, script: str, sibling: dict[str, Any]
 ) -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def mail() -> str:
         desk.made.append("mail")
         return "sent"
@@ -219,7 +219,7 @@ def test_a_repeated_script_gets_its_result_and_a_forgotten_one_is_undone(sagas: 
 
 
 def test_a_script_that_failed_after_its_pivot_is_not_run_again(sagas: Countermand, desk: Desk) -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def mail() -> str:
         desk.made.append("mail")
         return "sent"

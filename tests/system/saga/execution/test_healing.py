@@ -130,7 +130,7 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
             raise ToolUnavailable("down")
         return "sent" if sent else None
 
-    @irreversible(probe=find, probe_by=probe_by, approval="never")
+    @irreversible(probe=find, probe_by=probe_by, approval="never", refusals=())
     async def send_statement(step: StepContext) -> str:  # noqa: ARG001 - for a probe by key
         """Send a statement."""
         called.set()

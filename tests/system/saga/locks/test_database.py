@@ -36,7 +36,7 @@ effects: list[str] = []
 TWO_A_DAY = Policy(limits=Limits(day=Limit(count=2)))
 
 
-@compensable(undo=lambda call: effects.remove(call.result), locks="seat:{args.what}", price="free")
+@compensable(undo=lambda call: effects.remove(call.result), locks="seat:{args.what}", price="free", refusals=())
 def seat(what: str) -> str:
     """Take a seat."""
     effects.append(what)
@@ -47,6 +47,7 @@ def seat(what: str) -> str:
     undo=lambda call: effects.remove(call.result),
     price=lambda _: Money(amount=100, currency="eur"),
     alternatives=(),
+    refusals=(),
 )
 def buy(what: str) -> str:
     """Buy something."""
@@ -54,14 +55,14 @@ def buy(what: str) -> str:
     return what
 
 
-@compensable(undo=lambda call: effects.remove(call.result), price="free")
+@compensable(undo=lambda call: effects.remove(call.result), price="free", refusals=())
 def note(what: str) -> str:
     """Take a note."""
     effects.append(what)
     return what
 
 
-@compensable(undo=lambda call: effects.remove(call.result), once_per="{args.what}", price="free")
+@compensable(undo=lambda call: effects.remove(call.result), once_per="{args.what}", price="free", refusals=())
 def refund(what: str) -> str:
     """Refund an order."""
     effects.append(what)

@@ -33,6 +33,7 @@ def write_issue(number: int, value: dict[str, str]) -> None:
     write=lambda call: write_issue(call.args["number"], call.value),
     locks="issue:{args.number}",
     sets=lambda call: {"title": call.args["title"]},
+    refusals=(),
 )
 def retitle(number: int, title: str) -> str:
     """Change the title of an issue."""

@@ -9,7 +9,7 @@ import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 
-from countermand import Call, Countermand, Failed, SagaRolledBack, SagaState, compensable, read_only
+from countermand import Call, Countermand, Failed, SagaRolledBack, SagaState, ToolRefused, compensable, read_only
 from tests.support.own_graphs import GO, Desk
 
 
@@ -47,7 +47,7 @@ class Calendar:
         book.handle_tool_error = book.handle_validation_error = True
         declared = compensable(undo=lambda _: None, refusals=[ToolException, lambda call: call.result != "Done."])(book)
 
-        @compensable(undo=undo_with(declared))
+        @compensable(undo=undo_with(declared), refusals=(ToolRefused,))
         def cancel(who: str) -> str:
             self.holder = None
             return f"Cancelled for {who}."
@@ -124,7 +124,11 @@ def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
     def find_seat(seat: str) -> str | None:
         return seat if seat in seats else None
 
-    @compensable(undo=lambda call: seats.remove(call.args["seat"]), probe=lambda call: find_seat(call.args["seat"]))
+    @compensable(
+        undo=lambda call: seats.remove(call.args["seat"]),
+        probe=lambda call: find_seat(call.args["seat"]),
+        refusals=(ToolRefused,),
+    )
     def take_seat(seat: str) -> str:
         seats.append(seat)
         raise TimeoutError
@@ -136,7 +140,7 @@ def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
 
 
 def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))
     def book_flight() -> object:
         return desk.book.func("flight")
 

@@ -39,7 +39,7 @@ def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, items: 
 def test_only_a_declared_alternative_replaces_a_refused_call(
     sagas: Countermand, desk: Desk, calls: str, alternatives: list[str], booked: list[str]
 ) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=alternatives)
+    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=alternatives, refusals=(ToolRefused,))
     def rent(city: str, what: str) -> object:
         return {**desk.reserve(what), "city": city}
 
@@ -106,7 +106,9 @@ def test_a_commit_warns_only_of_a_refusal_that_nothing_has_replaced(
 
 def test_alternatives_name_arguments(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match=r"'item'.*what"):
-        compensable(undo=lambda call: desk.cancel(call.result), alternatives=["item"])(desk.reserve)
+        compensable(undo=lambda call: desk.cancel(call.result), alternatives=["item"], refusals=(ToolRefused,))(
+            desk.reserve
+        )
 
 
 @pytest.mark.parametrize(("last", "booked"), [("room", ["room", "seat"]), ("car", [])])

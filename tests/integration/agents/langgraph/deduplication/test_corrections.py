@@ -65,7 +65,7 @@ def test_a_later_success_resolves_a_refusal_that_its_model_has_read(
         """Look at something."""
         return what
 
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, refusals=())
     def insure(what: str) -> str:
         return what
 
@@ -111,7 +111,7 @@ def test_two_agents_may_make_equal_calls(sagas: Countermand, desk: Desk) -> None
 
 @pytest.mark.parametrize("reviewer", ["middleware", "node"])
 def test_a_reviewer_may_choose_another_tool(sagas: Countermand, desk: Desk, reviewer: str) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=())
     def rent(what: str) -> object:
         return desk.reserve(what)
 
@@ -151,7 +151,7 @@ def test_a_tools_bug_ends_the_run_where_a_refusal_would_not(
 def test_an_irreversible_call_does_not_need_an_optional_sibling(sagas: Countermand) -> None:
     desk = Desk(optional=True)
 
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def send(what: str) -> object:
         return desk.reserve(what)
 
@@ -161,7 +161,7 @@ def test_an_irreversible_call_does_not_need_an_optional_sibling(sagas: Counterma
 
 
 def test_an_irreversible_call_can_be_a_correction(sagas: Countermand, desk: Desk) -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def send(what: str) -> object:
         return desk.reserve(what)
 
@@ -256,7 +256,7 @@ def test_the_report_lists_a_call_that_has_replaced_invalid_arguments(sagas: Coun
 
 
 def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> None:
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, refusals=())
     def book(what: str, state: Annotated[dict[str, Any], InjectedState]) -> str:
         """Book it."""
         return f"booked {what} after {len(state['messages'])} messages"

@@ -15,7 +15,7 @@ from tests.support.own_graphs import GO, THREAD, Desk, Obedient
 
 
 def behind_gateway(sent: list[str]) -> Any:
-    @compensable(undo=lambda _: None, probe=lambda _: None, max_attempts=1)
+    @compensable(undo=lambda _: None, probe=lambda _: None, max_attempts=1, refusals=())
     def open_ticket(what: str) -> str:
         """Open a ticket."""
         sent.append(what)
@@ -75,6 +75,7 @@ def test_a_customer_may_try_again_if_a_late_request_would_be_found_by_its_key(sa
         probe=lambda call: call.key if call.key in orders else None,
         probe_by="key",
         max_attempts=1,
+        refusals=(),
     )
     def order(step: StepContext) -> str:
         if faults:

@@ -63,7 +63,7 @@ def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Des
 
     checkout = checkout_at(desk, approval="always")
     if function := {"state": whole, "field": part}.get(through):
-        checkout = compensable(undo=lambda call: desk.cancel(call.result), approval="always")(
+        checkout = compensable(undo=lambda call: desk.cancel(call.result), approval="always", refusals=())(
             tool("checkout", description="Order.")(function)
         )
 
@@ -162,7 +162,7 @@ def cancel_meeting(call: Call[str]) -> None:
     MEETINGS.remove(call.result)
 
 
-@compensable(undo=cancel_meeting, alternatives=["what"])
+@compensable(undo=cancel_meeting, alternatives=["what"], refusals=())
 def schedule_in_zone(what: str, zone: str = "UTC") -> str:
     MEETINGS.append(f"{what} {zone}")
     return MEETINGS[-1]
@@ -181,7 +181,7 @@ def test_an_omitted_default_is_no_difference_from_a_rejected_call(sagas: Counter
 
 
 def test_text_that_reports_a_failure_is_no_success(sagas: Countermand) -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", refusals=())
     def send_by_gmail() -> str:
         return "Failed to send email: 403"
 

@@ -34,6 +34,7 @@ from countermand import (
     Policy,
     Principal,
     SagaRolledBack,
+    ToolRefused,
     compensable,
     irreversible,
 )
@@ -50,19 +51,19 @@ def release(call: Call[str]) -> None:
     released.append(call.result)
 
 
-@compensable(undo=release)
+@compensable(undo=release, refusals=(ToolRefused,))
 def keep(what: str) -> str:
     held.append(what)
     return what
 
 
-@compensable(undo=release, approval="always")
+@compensable(undo=release, approval="always", refusals=(ToolRefused,))
 def keep_if_approved(what: str) -> str:
     held.append(what)
     return what
 
 
-@irreversible(approval="never")
+@irreversible(approval="never", refusals=(ToolRefused,))
 def postcard(what: str) -> str:
     mailed.append(what)
     return "sent"
@@ -298,7 +299,9 @@ def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) 
 def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk) -> None:
     # Under xdist, a test runs within a module's code, so its tools are listed. With two, the name is then ambiguous.
     book_locally, _ = (
-        compensable(undo=lambda call: desk.cancel(call.result))(tool("book_locally", description="-")(desk.reserve))
+        compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))(
+            tool("book_locally", description="-")(desk.reserve)
+        )
         for _ in "12"
     )
     graph = desk.agent("book_locally:Rome", tools=[book_locally], checkpointer=InMemorySaver())
@@ -457,6 +460,7 @@ def test_an_edit_under_a_daily_limit_undoes_nothing_before_a_shipped_order(sagas
         undoable=lambda call: call.result != "shipped",
         price=lambda _: Money(amount=1, currency="eur"),
         alternatives=[],
+        refusals=(ToolRefused,),
     )
     def buy(what: str) -> str:
         held.append(what)

@@ -67,7 +67,7 @@ class Shop:
             self.paid.remove(call.result)
 
         pay.__name__ = name
-        tool: Any = compensable(undo=refund, formerly=formerly)(pay)
+        tool: Any = compensable(undo=refund, formerly=formerly, refusals=())(pay)
         return tool
 
     def first_release(self, policy: Policy, *answers: AIMessage, on_interrupt: Any = None, **options: Any) -> Any:
@@ -167,7 +167,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
         return shop.sagas.wrap(graph.compile(shop.saver), on_interrupt="hold")
 
     pay.__name__ = shop.old
-    with_item = compensable(undo=refund)(pay)
+    with_item = compensable(undo=refund, refusals=())(pay)
     with_what: Any = shop.payment_tool(shop.old)
     shop.sagas.add(with_what)
     release(with_what).invoke(GO, THREAD)
@@ -216,7 +216,7 @@ def test_a_call_that_was_not_undone_is_not_made_again_under_the_new_name(shop: S
 
     def release(name: str, formerly: tuple[str, ...] = ()) -> Any:
         pay.__name__ = name
-        tool = irreversible(approval="never", formerly=formerly)(pay)
+        tool = irreversible(approval="never", formerly=formerly, refusals=())(pay)
         agent = create_agent(says(asks(name, what="fare"), "Done."), [tool], checkpointer=shop.saver)
         return shop.sagas.wrap(agent)
 
@@ -243,7 +243,7 @@ def priced_payment(shop: Shop, price: object) -> BaseTool:
 
     pay.__name__ = shop.old
     name_index._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
-    tool: Any = compensable(undo=refund)(pay)
+    tool: Any = compensable(undo=refund, refusals=())(pay)
     return tool
 
 
@@ -336,7 +336,7 @@ def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has
         return f"{what} {cents}"
 
     pay_for_others.__name__ = shop.old
-    namesake: Any = irreversible(pay_for_others)
+    namesake: Any = irreversible(refusals=())(pay_for_others)
     shop.sagas.add(namesake)
     release(priced_payment(shop, 100)).invoke(GO, THREAD)
     changed = shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200)

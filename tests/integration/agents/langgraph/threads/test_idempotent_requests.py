@@ -163,7 +163,7 @@ def recall_parcel(call: Call[str]) -> None:
     parcels.remove(call.result)
 
 
-@compensable(undo=recall_parcel)
+@compensable(undo=recall_parcel, refusals=())
 def send_parcel(what: str) -> str:
     parcels.append(what)
     return what
@@ -261,7 +261,7 @@ def wired() -> list[str]:
 
 @pytest.fixture
 def wire(wired: list[str]) -> Any:
-    @irreversible
+    @irreversible(refusals=())
     def wire(what: str) -> str:
         wired.append(what)
         return "sent"

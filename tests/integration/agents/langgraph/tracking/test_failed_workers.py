@@ -42,7 +42,7 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
     def give_back(call: Call) -> None:
         rented.remove(call.args["car"])
 
-    @compensable(undo=give_back)
+    @compensable(undo=give_back, refusals=())
     async def rent(car: str) -> str:
         """Rent a car."""
         rented.append(car)
@@ -82,7 +82,7 @@ async def test_an_undo_whose_own_process_pool_is_broken_is_retried_and_stops_no_
             raise errors.pop()
         films.remove(call.args["film"])
 
-    @compensable(undo=delete)
+    @compensable(undo=delete, refusals=())
     def render(film: str) -> str:
         """Render a film."""
         films.append(film)

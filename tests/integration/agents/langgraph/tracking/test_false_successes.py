@@ -22,7 +22,7 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import CachePolicy, Command, interrupt
 
-from countermand import Countermand, CountermandError, Policy, Principal, SagaRolledBack, compensable
+from countermand import Countermand, CountermandError, Policy, Principal, SagaRolledBack, ToolRefused, compensable
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
@@ -52,7 +52,10 @@ def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Des
     def helper(what: str) -> None:
         before(what)
 
-    tools = [compensable(undo=lambda call: desk.cancel(call.result))(code) for code in (before, within, loop, helper)]
+    tools = [
+        compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))(code)
+        for code in (before, within, loop, helper)
+    ]
     with pytest.raises(SagaRolledBack, match=r"interrupts_first.*needs_attention"):
         _run(sagas, desk.agent(f"{shape}:room", tools=tools, checkpointer=InMemorySaver()), "yes")
 
@@ -74,18 +77,18 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
     def ask(what: str) -> str:
         return interrupt(f"Which {what.lower()}?")
 
-    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True, refusals=(ToolRefused,))
     def choose(what: str) -> object:
         if not what:
             raise ToolException("name it")
         answer = ask(what)
         return desk.reserve(answer)
 
-    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True, refusals=(ToolRefused,))
     def look_and_choose(what: str) -> object:
         return desk.reserve(interrupt(desk.made.count(what)))
 
-    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True, refusals=(ToolRefused,))
     def add() -> object:
         return desk.reserve(interrupt("what else?"))
 
@@ -128,7 +131,7 @@ async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk
 def test_a_success_settles_one_series_of_refusals(
     sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
 ) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=["what"])
+    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=["what"], refusals=(ToolRefused,))
     def rent(what: str) -> object:
         return desk.reserve(what.replace("van", "car"))
 
@@ -238,7 +241,7 @@ def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, 
 def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
     async def reserve() -> None: ...
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))
     def hold() -> object:
         return reserve()
 
@@ -247,7 +250,7 @@ def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
 
 
 def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))
     def hold() -> object:
         try:
             return httpx.Response(504, text="<html>").json()
@@ -260,7 +263,7 @@ def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) ->
 
 def test_a_method_is_declared_on_its_object(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match="on an instance"):
-        compensable(undo=lambda call: desk.cancel(call.result))(Desk.reserve)
+        compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))(Desk.reserve)
 
 
 def _eve(_runtime: object) -> Principal:

@@ -21,7 +21,7 @@ from langgraph.func import entrypoint, task
 from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -111,7 +111,9 @@ _FAILURES = [
 )
 def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: Desk, failure: object) -> None:
     answers = [None, failure]
-    book = compensable(undo=lambda call: answers.pop() or desk.cancel(call.result), undo_by="id")(desk.reserve)
+    book = compensable(
+        undo=lambda call: answers.pop() or desk.cancel(call.result), undo_by="id", refusals=(ToolRefused,)
+    )(desk.reserve)
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
         raise LookupError(book("seat"))
@@ -122,7 +124,7 @@ def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk, failure: object) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))
     def hold(what: str) -> object:
         return desk.reserve(what) and failure
 
@@ -135,7 +137,11 @@ def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk
 def test_a_probe_that_returns_an_error_has_found_nothing(sagas: Countermand, desk: Desk) -> None:
     answers = [{"error": "try later"}]
 
-    @compensable(undo=lambda call: desk.cancel(call.result), probe=lambda _: answers.pop() if answers else None)
+    @compensable(
+        undo=lambda call: desk.cancel(call.result),
+        probe=lambda _: answers.pop() if answers else None,
+        refusals=(ToolRefused,),
+    )
     def hold(idempotency_key: str) -> object:
         return desk.reserve("lost" if answers and idempotency_key else "seat")
 
@@ -146,7 +152,7 @@ def test_a_probe_that_returns_an_error_has_found_nothing(sagas: Countermand, des
 
 
 def test_a_result_that_repeats_an_argument_is_no_error(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), refusals=(ToolRefused,))
     def open_ticket(error: str) -> object:
         return {**desk.reserve("ticket"), "error": error, "errors": []}
 
@@ -171,7 +177,7 @@ def test_work_that_an_undo_returns_is_finished(sagas: Countermand, desk: Desk, s
         "future": lambda call: futures.pop() or desk.cancel(call.result),
     }
     with pytest.raises(SagaRolledBack), sagas.transaction():
-        raise LookupError(compensable(undo=undos[shape])(desk.reserve)("seat"))
+        raise LookupError(compensable(undo=undos[shape], refusals=(ToolRefused,))(desk.reserve)("seat"))
 
     assert desk.cancelled == [0]
 
@@ -216,7 +222,9 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
         desk.cancel({"number": number})
 
     lenient = StructuredTool.from_function(cancel, description="Cancel.", handle_tool_error=True)
-    book = compensable(undo=lambda call: getattr(lenient, method)(input=call.result), undo_by="id")(desk.reserve)
+    book = compensable(
+        undo=lambda call: getattr(lenient, method)(input=call.result), undo_by="id", refusals=(ToolRefused,)
+    )(desk.reserve)
     assert lenient.invoke({"number": 0}) == "Error: down"
 
     with pytest.raises(SagaRolledBack), sagas.transaction():
@@ -227,7 +235,7 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
 
 @pytest.mark.parametrize(("asked", "answered"), [("paid", "error"), ("paid", "declined"), ("failed", "failed")])
 def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Countermand, asked: str, answered: str) -> None:
-    @compensable(undo=lambda call: call.result)
+    @compensable(undo=lambda call: call.result, refusals=(ToolRefused,))
     def set_status(status: str) -> object:
         return {"asked": status, "status": answered}
 
@@ -239,7 +247,7 @@ def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Counterman
 
 
 def test_an_undo_may_return_the_record_that_it_has_removed(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result) or call.result)
+    @compensable(undo=lambda call: desk.cancel(call.result) or call.result, refusals=(ToolRefused,))
     def open_ticket(error: str) -> object:
         return {**desk.reserve("ticket"), "error": error}
 

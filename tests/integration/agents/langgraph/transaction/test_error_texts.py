@@ -39,13 +39,13 @@ def fail_to_release(_call: Call) -> None:
     raise ToolRefused(INTERNAL)
 
 
-@compensable(undo=fail_to_release)
+@compensable(undo=fail_to_release, refusals=(ToolRefused,))
 def hold_seat() -> str:
     """Hold a seat."""
     return "held"
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=(ToolRefused,))
 def crash_booking() -> str:
     """Book a seat."""
     raise RuntimeError(INTERNAL)
@@ -106,7 +106,7 @@ async def test_a_chats_model_does_not_read_an_exception(sagas: Countermand) -> N
     assert (told.status, INTERNAL in told.text) == ("error", False)
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, refusals=(ToolRefused,))
 def refuse_booking() -> str:
     """Book a seat."""
     raise ToolRefused(f"invalid key {KEY} or {os.environ['SHOP_TOKEN']}")
@@ -142,7 +142,7 @@ def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Counterm
 
 
 def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
-    @compensable(undo=lambda _: None, undo_by="fenced_key")
+    @compensable(undo=lambda _: None, undo_by="fenced_key", refusals=(ToolRefused,))
     def book(what: str, idempotency_key: str) -> str:
         if what == "yacht":
             raise ToolException("sold out")
@@ -182,7 +182,7 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
 def test_the_log_of_a_call_in_doubt_names_its_saga_and_blames_no_undo(
     sagas: Countermand, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @compensable(undo=lambda call: call.result)
+    @compensable(undo=lambda call: call.result, refusals=(ToolRefused,))
     def charter() -> str:
         raise ValueError("no such\nyacht")
 
@@ -196,7 +196,7 @@ def test_the_log_of_a_call_in_doubt_names_its_saga_and_blames_no_undo(
 
 
 def test_the_text_of_a_rollback_has_no_names_of_classes(sagas: Countermand) -> None:
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, refusals=(ToolRefused,))
     def rent() -> str:
         raise ToolRefused("no cars left")
 

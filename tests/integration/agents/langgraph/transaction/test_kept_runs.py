@@ -255,6 +255,7 @@ def test_an_optional_tool_that_gets_no_answer_undoes_only_its_own_call(sagas: Co
         undo_by="fenced_key",
         max_attempts=3,
         optional=True,
+        refusals=(),
     )
     def stay(what: str, idempotency_key: str) -> str:
         rooms.add(idempotency_key)

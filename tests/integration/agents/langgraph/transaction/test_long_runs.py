@@ -46,7 +46,7 @@ class Bank:
                 reference="p1", deadline=timedelta(days=1), url="https://bank.example", poll_after=poll_after
             )
 
-        @irreversible(approval="never", outbox=outbox)
+        @irreversible(approval="never", outbox=outbox, refusals=())
         async def mail(what: str) -> str:
             self.log.append(f"mail {what}")
             return "sent"
@@ -175,7 +175,7 @@ async def test_silence_rolls_back_and_the_thread_learns_it(sagas: Countermand, d
 
 
 async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda _: Pending(reference="r1", deadline=timedelta(days=1)))
+    @compensable(undo=lambda _: Pending(reference="r1", deadline=timedelta(days=1)), refusals=())
     def charge(what: str) -> str:
         return what
 

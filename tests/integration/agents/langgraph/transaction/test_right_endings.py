@@ -172,7 +172,7 @@ def test_a_run_that_failed_after_its_pivot_is_resumed_to_its_end(
 def test_resuming_does_not_commit_what_is_incomplete(
     sagas: Countermand, desk: Desk, post: Mail, calls: list[str]
 ) -> None:
-    @irreversible(approval="never", outbox=True)
+    @irreversible(approval="never", outbox=True, refusals=())
     def queued(what: str) -> str:
         return what
 

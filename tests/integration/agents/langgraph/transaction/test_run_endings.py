@@ -194,7 +194,7 @@ def test_a_subagent_that_failed_leaves_nothing_behind(sagas: Countermand, desk: 
 def test_a_refusal_around_an_irreversible_call(
     sagas: Countermand, desk: Desk, script: list[str], state: SagaState, booked: list[str]
 ) -> None:
-    send = irreversible(approval="never")(tool("send", description="Send.")(desk.reserve))
+    send = irreversible(approval="never", refusals=())(tool("send", description="Send.")(desk.reserve))
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
         sagas.wrap(desk.agent("book:seat", *script, tools=[send])).invoke(GO)
@@ -253,6 +253,6 @@ async def test_an_async_undo_runs_on_the_loop_of_its_client(sagas: Countermand) 
 
 def test_an_undo_that_returns_a_failure_has_not_undone(sagas: Countermand, desk: Desk) -> None:
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
-        raise LookupError(compensable(undo=lambda _: False)(desk.reserve)("seat"))
+        raise LookupError(compensable(undo=lambda _: False, refusals=())(desk.reserve)("seat"))
 
     assert raised.value.report.state is SagaState.NEEDS_ATTENTION
