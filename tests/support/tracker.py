@@ -10,6 +10,7 @@ from typing import Any
 
 from countermand import Call, compensable, restorable
 from countermand.tools.adapters.saga_tool import SagaTool
+from tests.support.declarations import RAISES
 
 Issue = dict[str, Any]
 
@@ -79,7 +80,7 @@ class Tracker:
             "visible_within": PROMPT,
         }
 
-        @restorable(**declared | options)
+        @restorable(**RAISES | declared | options)
         def edit(number: int, title: str | None = None, body: str | None = None, due: str | None = None) -> str:
             self.update(number, {"title": title, "body": body, "due": due})
             after_edit = self.after_edit

@@ -14,6 +14,7 @@ from langgraph.types import interrupt
 from countermand import Call, Countermand, compensable
 from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
 from countermand.testing.replay.report import CheckReport
+from tests.support.declarations import RAISES
 
 Answers = tuple[Callable[[str], object], Callable[[ValueError], object]]
 """How a tool reports a booking, and how an invalid time."""
@@ -38,7 +39,7 @@ def report_of(style: str, faults: list[InjectedFault], tables: list[str] | None 
     def cancel(call: Call) -> None:
         booked[:] = [table for table in booked if table != call.args["at"]]
 
-    @compensable(undo=cancel, **declared)
+    @compensable(undo=cancel, **RAISES | declared)
     def book(at: str) -> object:
         try:
             time.fromisoformat(at)

@@ -15,6 +15,7 @@ import httpx
 from typing_extensions import override
 
 from countermand import Call, compensable, irreversible, restorable
+from tests.support.declarations import RAISES
 
 DELAY = 0.4
 """Seconds by which a late request lands after its error, or a read lags behind its write."""
@@ -114,22 +115,22 @@ class FlakyApi(ThreadingHTTPServer):
             options = {"lands_within": window / 2, "visible_within": window / 2, **options}
         match kind:
             case "key":
-                return compensable(undo=undo_by_key, undo_by="key", **options)(write_with_key)
+                return compensable(undo=undo_by_key, undo_by="key", **RAISES | options)(write_with_key)
             case "probe":
                 options.setdefault("probe", probe)
-                return compensable(undo=undo, **options)(write)
+                return compensable(undo=undo, **RAISES | options)(write)
             case "read":
                 return restorable(
                     read=read,
                     write=restore,
                     locks="what:{args.what}",
                     sets=lambda _: {"state": "new"},
-                    **options,
+                    **RAISES | options,
                 )(write)
             case "mail":
-                return irreversible(approval="never", probe=probe, **options)(write)
+                return irreversible(approval="never", probe=probe, **RAISES | options)(write)
             case _:
-                return compensable(undo=undo, **options)(write)
+                return compensable(undo=undo, **RAISES | options)(write)
 
 
 class _Handler(BaseHTTPRequestHandler):

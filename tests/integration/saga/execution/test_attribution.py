@@ -46,6 +46,7 @@ from countermand.saga.model.ids import LATE
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Scripted, asks, says
 
 SOON = timedelta(seconds=0.3)
@@ -213,7 +214,7 @@ def cart_of(items: set[str], *faults: Fault, **options: Any) -> Any:
         probe=lambda _: Quantity(len(items), "added"),
         probe_by="quantity",
         locks="cart:{args.what}",
-        **PROMPT,
+        **RAISES | PROMPT,
         **options,
     )
     def add_one(what: str, step: StepContext) -> str:

@@ -16,6 +16,7 @@ from countermand.operations import ResidualAction, ResidualDecision, decide, set
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.saga.recovery.undo_saga import NotRevocable
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, asks, says
 
 SOON = timedelta(seconds=0.3)
@@ -59,7 +60,7 @@ class Shop:
     def tools(self, *, is_hold: bool = False, **options: Any) -> list[Any]:
         declared: dict[str, Any] = {"undo": self._cancel, "undoable": self._is_new, "visible_within": SOON, **options}
 
-        @compensable(**declared)
+        @compensable(**RAISES | declared)
         def order(what: str) -> str:
             """Place an order."""
             self.status = "new"

@@ -29,6 +29,7 @@ from countermand.operations import ResidualAction, ResidualDecision, decide, set
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.sagas.resetting import reset
 
 HOUR = timedelta(hours=1)
@@ -71,13 +72,15 @@ class Cart:
             self.fields.update(self.in_transit.pop())
 
     def compensable(self, **options: Any) -> Any:
-        return compensable(undo=lambda _: self.write({"item": "nothing"}), locks=self.lock, **options)(self.put)
+        return compensable(undo=lambda _: self.write({"item": "nothing"}), locks=self.lock, **RAISES | options)(
+            self.put
+        )
 
     def restorable(self, **options: Any) -> Any:
         def write(call: Call) -> None:
             self.write(call.value)
 
-        return restorable(read=lambda _: dict(self.fields), write=write, locks=self.lock, **options)(self.put)
+        return restorable(read=lambda _: dict(self.fields), write=write, locks=self.lock, **RAISES | options)(self.put)
 
 
 KINDS = pytest.mark.parametrize("declare", [Cart.compensable, Cart.restorable])

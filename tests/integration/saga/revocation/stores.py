@@ -10,6 +10,7 @@ from langchain.tools import InjectedToolArg
 
 from countermand import Call, Principal, restorable
 from countermand.tools.adapters.saga_tool import SagaTool
+from tests.support.declarations import RAISES
 
 Fields = dict[str, Any]
 
@@ -158,7 +159,7 @@ class Tools:
                 self._store.create(key, {SIZE_FIELDS[kind]: size})
 
         create.__name__ = f"create_{kind}"
-        return restorable(**access | {"read": read}, sets=name_of, delete=delete)(create)
+        return restorable(**RAISES | access | {"read": read}, sets=name_of, delete=delete)(create)
 
     def _label(self, kind: str) -> SagaTool:
         def label(name: str, labels: dict[str, str], namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -166,7 +167,7 @@ class Tools:
             self._store.patch(ObjectKey(namespace, kind, name), {"labels": labels})
 
         label.__name__ = f"label_{kind}"
-        return restorable(**self._access(kind, only="labels"))(label)
+        return restorable(**RAISES | self._access(kind, only="labels"))(label)
 
     def _delete(self, kind: str) -> SagaTool:
         def delete(name: str, namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -174,7 +175,7 @@ class Tools:
             self._store.delete(ObjectKey(namespace, kind, name))
 
         delete.__name__ = f"delete_{kind}"
-        return restorable(**self._access(kind), sets=lambda _: None)(delete)
+        return restorable(**RAISES | self._access(kind), sets=lambda _: None)(delete)
 
     def _scale(self) -> SagaTool:
         @restorable(**self._access("deployments"))

@@ -267,6 +267,7 @@ def test_objects_of_two_kinds_with_one_lock_are_not_confused(team: Team) -> None
         read=lambda call: only(notes.get(call.args["number"]), "title"),
         write=lambda call: notes.update(call.args["number"], call.value),
         locks=team.edit.declaration.locks,
+        refusals=(ToolRefused,),
     )
 
     @edit_note

@@ -42,6 +42,7 @@ from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
 from tests.integration.testing.replay.test_replay import Model, Shop
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import chain
 
 
@@ -63,7 +64,7 @@ class Hotel:
             if not keeps_suite and self.rows.pop(call.result, None):
                 self.rooms += 2 if self.bug == "takes two rooms" else 1
 
-        @compensable(undo=cancel, **declared)
+        @compensable(undo=cancel, **RAISES | declared)
         def book(item: str) -> str:
             if item == "attic":
                 raise ToolRefused("sold out")
@@ -339,7 +340,7 @@ async def test_no_iterator_is_consumed_before_the_graph_gets_it(sagas: Counterma
     def cursor() -> Any:
         return iter(["row"])
 
-    write = compensable(undo=lambda _: None)
+    write = compensable(undo=lambda _: None, refusals=(ToolRefused,))
     tools: list[Any] = [tool("undeclared")(rows), read_only(tool("read")(rows)), write(rows), write(cursor)]
 
     def act(_state: MessagesState) -> None:

@@ -70,7 +70,9 @@ async def tools(opened: Shop) -> dict[str, BaseTool]:
 
 @pytest.fixture(scope="module")
 def charge(tools: dict[str, BaseTool]) -> SagaTool:
-    declare = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="fenced_key", price="free")
+    declare = compensable(
+        undo=refund_by_key(tools["refund_charge"]), undo_by="fenced_key", price="free", refusals=(ToolRefused,)
+    )
     return declare(tools["charge"])
 
 
@@ -217,7 +219,7 @@ async def test_an_error_after_the_effect_leaves_the_call_in_doubt(sagas: Counter
         reserved.remove(item)
 
     loaded = await load_tools(server)
-    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args))
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), refusals=(ToolRefused,))
 
     report = await roll_back(sagas, declare(CHANGES[change](loaded["reserve"])), {"item": "lamp"})
 
@@ -278,7 +280,9 @@ async def test_an_undo_that_answers_with_an_error_is_repeated(sagas: Countermand
         return answer
 
     loaded = await load_tools(server)
-    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), undo_by="id")
+    declare = compensable(
+        undo=lambda call: call_tool(loaded["release"], **call.args), undo_by="id", refusals=(ToolRefused,)
+    )
 
     report = await roll_back(sagas, declare(loaded["reserve"]), {"item": "lamp"})
 

@@ -11,7 +11,7 @@ from langchain_core.tools import BaseTool, StructuredTool
 from pydantic import BaseModel, JsonValue, field_validator
 from temporalio.client import Client
 
-from countermand import SagaState, compensable
+from countermand import SagaState, ToolRefused, compensable
 from countermand.agents.chat.client import ToolNotServed
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import TurnResult
@@ -61,7 +61,9 @@ def existing(name: str) -> BaseTool:
 
 @pytest.fixture
 async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    declare = compensable(undo=refund_by_key(existing("f_refund")), price="free", timeout=timedelta(seconds=10))
+    declare = compensable(
+        undo=refund_by_key(existing("f_refund")), price="free", timeout=timedelta(seconds=10), refusals=(ToolRefused,)
+    )
     tools = [declare(existing(name)) for name in SCHEMAS]
     received.clear()
     async with served(temporal_local, world, *tools) as env:

@@ -100,6 +100,7 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         lands_within=TIMEOUT,
         visible_within=TIMEOUT,
         timeout=TIMEOUT,
+        refusals=(ToolRefused,),
     )
 
     report = await roll_back(declare(create_bucket).declaration)

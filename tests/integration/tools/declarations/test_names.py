@@ -12,7 +12,16 @@ from hypothesis import strategies as st
 from langchain_core.tools import StructuredTool
 from pydantic import BaseModel, RootModel, create_model
 
-from countermand import Countermand, Principal, SagaRolledBack, compensable, irreversible, read_only, restorable
+from countermand import (
+    Countermand,
+    Principal,
+    SagaRolledBack,
+    ToolRefused,
+    compensable,
+    irreversible,
+    read_only,
+    restorable,
+)
 from countermand.tools import ToolDeclarationError
 from tests.integration.tools.declarations.support import SOON, Order, rolled_back_after
 
@@ -43,6 +52,7 @@ def ending_of(sagas: Countermand, tool_name: str, argument: str, kind: str, faul
             probe=lambda call: next((row for row, text in rows.items() if text == call.args[argument]), None),
             lands_within=SOON,
             visible_within=SOON,
+            refusals=(ToolRefused,),
         )
     else:
         declare = restorable(
@@ -51,6 +61,7 @@ def ending_of(sagas: Countermand, tool_name: str, argument: str, kind: str, faul
             locks=f"{uuid.uuid4()}:{{args.{argument}}}",
             lands_within=SOON,
             visible_within=SOON,
+            refusals=(ToolRefused,),
         )
     fields: dict[str, Any] = {argument: str}
     schema = create_model("Arguments", **fields)
@@ -140,7 +151,9 @@ def test_the_default_of_a_json_schema_names_a_lock_and_an_action(sagas: Counterm
         requests.append(given)
 
     schema = {"type": "object", "properties": {"invoice": {"type": "string", "default": default}}}
-    declare = compensable(undo=lambda _: None, locks="invoice:{args.invoice}", once_per="{args.invoice}")
+    declare = compensable(
+        undo=lambda _: None, locks="invoice:{args.invoice}", once_per="{args.invoice}", refusals=(ToolRefused,)
+    )
     tool = declare(StructuredTool(name="pay", description="Pay.", args_schema=schema, func=pay))
     for args in ({}, {"invoice": default}):
         with sagas.transaction():

@@ -13,6 +13,7 @@ import pytest
 
 from countermand import Call, Countermand, SagaRolledBack, UndoResult, compensable
 from tests.integration.tools.declarations.support import ShopError, rolled_back_after
+from tests.support.declarations import RAISES
 
 
 @pytest.mark.parametrize(
@@ -36,7 +37,7 @@ def test_an_undo_that_no_retry_would_help_is_left_to_a_person_at_once(
             raise response
         return response
 
-    @compensable(undo=cancel, **options)
+    @compensable(undo=cancel, **RAISES | options)
     def order() -> str:
         return "A-1"
 

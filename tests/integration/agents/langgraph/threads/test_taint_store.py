@@ -13,6 +13,7 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaRolledBack, compensable, read_only
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 
@@ -36,7 +37,7 @@ READS = {
 
 
 def paying(desk: Desk, **options: Any) -> Any:
-    @compensable(undo=lambda call: desk.cancel(call.result), **options)
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES | options)
     def pay(card_id: str) -> object:
         return desk.reserve(card_id)
 

@@ -31,6 +31,7 @@ from countermand import (
 )
 from countermand.operations import NoSuchResidual, ResidualAction, ResidualDecision, decide
 from countermand.saga import CauseKind
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -39,7 +40,7 @@ class Mail:
     sent: list[str] = field(default_factory=list[str])
 
     def tool(self, **options: Any) -> Any:
-        @irreversible(approval="never", **options)
+        @irreversible(approval="never", **RAISES | options)
         def mail(what: str) -> str:
             self.sent.append(what)
             return "sent"
