@@ -181,9 +181,9 @@ proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and
 
 ##@ Releases and maintenance
 
-freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.6
+freeze: system-programs ## record the stored data and the documented programs of a new release: RELEASE=0.7
 	$(BIN)/python -m tests.integration.compatibility.record \
-		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.6))
+		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.7))
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (50 minutes, on an idle machine)
 	$(BIN)/python benchmarks/report.py

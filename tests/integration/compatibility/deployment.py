@@ -1,50 +1,42 @@
-"""Runs the application of ``travel.py`` on a state folder, and copies that folder to and from a release's ``state/``.
-
-A release keeps each database as SQL text, which can be reviewed. Temporal's is compressed, and has only its rows: the
-dev server does not migrate the tables of an older one, so the rows are loaded into tables that the current one creates.
-"""
+"""Runs the application of ``travel.py``, with Temporal's dev server, and with SQLite or PostgreSQL."""
 
 import asyncio
 import base64
-import gzip
 import hashlib
-import os
-import shutil
 import socket
-import sqlite3
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+import psycopg
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
-from pydantic import TypeAdapter
 from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand import Countermand, Settings
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
-from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.testing.servers import servers_group, until
-from tests.integration.compatibility.travel import AGENCY, CENTURY, Cancellation, agent_of, application
+from tests.integration.compatibility.agency import AGENCY
+from tests.integration.compatibility.travel import CENTURY, adas_agent_of, agent_of, application, guide_of
 from tests.support.keys import saga_among
 from tests.support.own_graphs import NO_REDIS
+from tests.support.servers.postgres import dsn, serve_postgresql
 
 NAMESPACE = "frozen"
 TEMPORAL_FILE = "temporal.db"
 
-_TEMPORAL_ROWS = "temporal.sql.gz"
-_BOOKINGS_FILE = "provider.json"
-_BOOKINGS = TypeAdapter(dict[str, str])
+DATABASES = ("sqlite", "postgresql")
+"""Where Countermand's own tables are. Temporal and LangGraph's checkpointer always use SQLite."""
 
 _SCANNERS_OFF = (
     "--dynamic-config-value=worker.historyScannerEnabled=false",
@@ -54,51 +46,41 @@ _SCANNERS_OFF = (
 
 
 @dataclass(frozen=True)
-class Deployment:
-    """The running application. ``agent`` keeps its threads in LangGraph's own SQLite checkpointer."""
+class Storage:
+    """A state folder, and the URL of each database that is not in it, by the name of its setting."""
 
-    sagas: Countermand
-    agent: Any
+    folder: Path
+    urls: dict[str, str]
 
-    async def serve(self) -> ServedGraph:
-        return await asyncio.to_thread(self.sagas.serve, agent_of(self.sagas), name="travel")
-
-    async def say(self, session: str, text: str) -> str:
-        """Send a message to the served graph, which keeps its threads in Countermand's database; return the ending."""
-        return (await self.sagas.chat(await self.serve(), session=session).asay(text)).ending
+    def settings(self, **more: object) -> Settings:
+        return Settings(
+            namespace=NAMESPACE,
+            test_server=True,
+            redis_url=NO_REDIS,
+            state_folder=self.folder,
+            record_days=CENTURY.days,
+            **self.urls,
+            **more,
+        )
 
 
 @asynccontextmanager
-async def deployed(folder: Path, temporal_host: str, *, record_runs: bool = False) -> AsyncGenerator[Deployment]:
-    settings = Settings(
-        temporal_host=temporal_host,
-        namespace=NAMESPACE,
-        test_server=True,
-        redis_url=NO_REDIS,
-        state_folder=folder,
-        record_days=CENTURY.days,
-        record_runs=record_runs,
-    )
-    async with (
-        AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")) as checkpointer,
-        application(settings) as sagas,
-    ):
-        yield Deployment(sagas, agent_of(sagas, checkpointer))
+async def new_storage(folder: Path, database: str) -> AsyncGenerator[Storage]:
+    """Empty databases of one of the ``DATABASES``, and the keys of all frozen releases."""
+    _write_keys(folder)
+    if database == "sqlite":
+        yield Storage(folder, {})
+        return
+    async with serve_postgresql() as port:
+        urls = {name: dsn(port, name) for name in ("audit_database", "audit_salts")}
+        async with await psycopg.AsyncConnection.connect(dsn(port), autocommit=True) as server:
+            for name in urls:
+                await server.execute(f"CREATE DATABASE {name}")
+        yield Storage(folder, urls)
 
 
-def undo_of(item: str) -> Cancellation:
-    """The undo that the provider must get for an item that the release has booked."""
-    (key,) = AGENCY.keys_of(item)
-    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=undo_key_of(key))
-
-
-async def saga_of(client: Client, item: str) -> str:
-    (key,) = AGENCY.keys_of(item)
-    return saga_among(key, await list_saga_ids(client))
-
-
-def write_keys(folder: Path) -> None:
-    """Give a state folder the keys of all frozen releases. Anyone can derive them, so they protect nothing."""
+def _write_keys(folder: Path) -> None:
+    """Anyone can derive these keys, so they protect nothing."""
     payload_key = hashlib.sha256(b"payload key, only for Countermand's compatibility tests").digest()
     (folder / "payload.key").write_bytes(base64.b64encode(payload_key))
     seed = hashlib.sha256(b"audit key, only for Countermand's compatibility tests").digest()
@@ -107,9 +89,49 @@ def write_keys(folder: Path) -> None:
 
 
 @dataclass(frozen=True)
+class Deployment:
+    """The running application. Its graphs keep their threads in LangGraph's own SQLite checkpointer."""
+
+    sagas: Countermand
+    agent: object
+    adas_agent: object
+    guide: object
+
+    async def serve(self) -> ServedGraph:
+        return await asyncio.to_thread(self.sagas.serve, agent_of(self.sagas), name="travel")
+
+    async def say(self, session: str, text: str) -> str:
+        """Send a message to the served graph, which keeps its threads in Countermand's database; return the ending."""
+        return (await self.sagas.chat(await self.serve(), session=session).asay(text)).ending
+
+    async def run_batch(self):
+        """Start or resume a batch whose second line fails, which pauses it."""
+        lines = ["book:tram", "book:scooter book:car", "book:zeppelin"]
+        return await self.sagas.arun_batch(
+            lines, graph=await self.serve(), idempotency_key="monday", concurrency=1, stop_after_failures=1
+        )
+
+    async def saga_of(self, item: str) -> str:
+        (key,) = AGENCY.keys_of(item)
+        return saga_among(key, await list_saga_ids(await self.sagas.client()))
+
+    async def decide(self, saga_id: str, step_no: int, choice: ResidualAction) -> None:
+        decision = ResidualDecision(step_no=step_no, choice=choice, by="grace", reason="checked at the agency")
+        await decide(await self.sagas.client(), saga_id, decision)
+
+
+@asynccontextmanager
+async def deployed(settings: Settings) -> AsyncGenerator[Deployment]:
+    async with (
+        AsyncSqliteSaver.from_conn_string(str(settings.state_folder / "threads.db")) as threads,
+        application(settings) as sagas,
+    ):
+        yield Deployment(sagas, agent_of(sagas, threads), adas_agent_of(sagas, threads), guide_of(sagas, threads))
+
+
+@dataclass(frozen=True)
 class Temporal:
     host: str
-    pid: int
     client: Client
 
 
@@ -140,86 +162,8 @@ async def temporal_on(file: Path) -> AsyncGenerator[Temporal]:
 
     try:
         await until(is_ready)
-        yield Temporal(host, server.pid, await connect())
+        yield Temporal(host, await connect())
     finally:
         if server.returncode is None:
             server.kill()
         await server.wait()
-
-
-# From a state folder to a release.
-
-
-def freeze_state(folder: Path, state: Path, *, temporal_pid: int) -> None:
-    """Copy the databases and files of a state folder whose programs have stopped, and the provider's bookings."""
-    shutil.copytree(folder, state, ignore=shutil.ignore_patterns("*.db*", "*.key"))
-    (state / _BOOKINGS_FILE).write_bytes(_BOOKINGS.dump_json(AGENCY.bookings, indent=2) + b"\n")
-    for file in folder.glob("*.db"):
-        with closing(sqlite3.connect(file)) as database:
-            if file.name == TEMPORAL_FILE:
-                rows = "".join(_temporal_rows(database, pids=(os.getpid(), temporal_pid)))
-                (state / _TEMPORAL_ROWS).write_bytes(gzip.compress(rows.encode(), mtime=0))
-            else:
-                (state / f"{file.stem}.sql").write_text("\n".join(database.iterdump()) + "\n", "utf-8")
-
-
-def _temporal_rows(database: sqlite3.Connection, pids: tuple[int, ...]) -> Iterator[str]:
-    """Yield an ``INSERT`` for each row, without the names of this machine and its processes."""
-    for table in _tables(database):
-        if table == "cluster_membership":
-            # A later server would try to reach the processes that have written this database.
-            continue
-        # This leaves out generated columns.
-        columns = ", ".join(column[1] for column in database.execute(f"PRAGMA table_info({table})"))
-        for row in database.execute(f"SELECT {columns} FROM {table}").fetchall():  # noqa: S608 - Temporal's own names
-            literals = [database.execute("SELECT quote(?)", [_anonymous(value, pids)]).fetchone()[0] for value in row]
-            yield f"INSERT INTO {table} ({columns}) VALUES ({', '.join(literals)});\n"  # noqa: S608
-
-
-def _anonymous(value: object, pids: tuple[int, ...]) -> object:
-    """Overwrite the identities of processes, such as ``123@laptop``. Their length stays, as protobuf stores it."""
-    if isinstance(value, str):
-        return _without_identities(value.encode(), pids).decode()
-    if isinstance(value, bytes):
-        return _without_identities(value, pids)
-    return value
-
-
-def _without_identities(data: bytes, pids: tuple[int, ...]) -> bytes:
-    for process in (*pids, "temporal-system"):
-        identity = f"{process}@{socket.gethostname()}".encode()
-        data = data.replace(identity, b"x" * len(identity))
-    return data
-
-
-def _tables(database: sqlite3.Connection) -> list[str]:
-    """The ordinary tables. Triggers fill those of the full-text search."""
-    query = "SELECT name FROM pragma_table_list WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name"
-    return [name for (name,) in database.execute(query)]
-
-
-# From a release to a state folder.
-
-
-def restore_state(release: Path, folder: Path) -> None:
-    """Give a state folder all that a release has written outside Temporal, and the provider its bookings of then."""
-    state = release / "state"
-    others = shutil.ignore_patterns("*.sql", _TEMPORAL_ROWS, _BOOKINGS_FILE)
-    shutil.copytree(state, folder, ignore=others, dirs_exist_ok=True)
-    write_keys(folder)
-    for dump in state.glob("*.sql"):
-        with closing(sqlite3.connect(folder / f"{dump.stem}.db")) as database:
-            database.executescript(dump.read_text("utf-8"))
-            database.execute("PRAGMA journal_mode=WAL")
-    AGENCY.reset(_BOOKINGS.validate_json((state / _BOOKINGS_FILE).read_bytes()))
-
-
-async def restore_temporal(release: Path, file: Path) -> None:
-    """Create a database for the dev server, with the workflows that a release has left."""
-    async with temporal_on(file):
-        # The server has created its tables.
-        pass
-    rows = gzip.decompress((release / "state" / _TEMPORAL_ROWS).read_bytes()).decode()
-    with closing(sqlite3.connect(file)) as database:
-        emptying = "".join(f"DELETE FROM {table};" for table in _tables(database))  # noqa: S608 - Temporal's own names
-        database.executescript(f"BEGIN; {emptying} {rows} COMMIT;")

@@ -3,8 +3,10 @@
 Each folder in ``releases/`` was written once, by ``record.py``:
 
     histories/       Temporal histories of every workflow type
-    state/           the databases of the application in ``travel.py``, and Temporal's, with sagas that are still open
-    bundles/         recorded runs of that application
+    sqlite/          the databases of the application in ``travel.py``, and Temporal's, with work that is still open
+    postgresql/      the same, with Countermand's tables on PostgreSQL
+    bundles/         recorded tests of that application
+    programs/        the programs of the documentation, and their output
     interface.txt    the public names, commands, exit codes and settings
     SHA256SUMS       the checksums of these files
 """

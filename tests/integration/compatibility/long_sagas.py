@@ -1,11 +1,8 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """The workflows of an application whose histories a release records. Each function returns the ids to record."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any
 
 import pytest
 from langchain.agents import create_agent
@@ -22,6 +19,8 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     Selection,
+    TenantScope,
+    ToolRefused,
     Toolset,
     compensable,
 )
@@ -37,15 +36,18 @@ from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
 
 HOUR = timedelta(hours=1)
+STAFF = TenantScope()
 
 
-@compensable(undo=lambda _: None, locks=["seat:{args.what}"])
+@compensable(undo=lambda _: None, locks=["seat:{args.what}"], refusals=(ToolRefused,))
 def take_seat(what: str) -> str:
     """Take a seat."""
     return what
 
 
-@compensable(undo=lambda _: None, price=lambda _: Money(amount=500, currency="eur"), alternatives=[])
+@compensable(
+    undo=lambda _: None, price=lambda _: Money(amount=500, currency="eur"), alternatives=[], refusals=(ToolRefused,)
+)
 def buy_ticket(what: str) -> str:
     """Buy a ticket."""
     return what
@@ -57,11 +59,9 @@ OWN_QUEUE = "golden-workflows"
 TOOLS = Toolset(SLOW_BANK, take_seat, buy_ticket)
 
 
-def _agent(sagas: Countermand) -> Any:  # noqa: ANN401 - LangGraph's types are partly unknown
+def _agent(sagas: Countermand):
     tools = SLOW_BANK.declared
-    agent: Any = create_agent(
-        Obedient(script=()), tools, middleware=[KeepOpenMiddleware()], checkpointer=InMemorySaver()
-    )
+    agent = create_agent(Obedient(script=()), tools, middleware=[KeepOpenMiddleware()], checkpointer=InMemorySaver())
     return sagas.wrap(agent, keep_open=HOUR)
 
 
@@ -99,7 +99,7 @@ async def own_graph(sagas: Countermand, _name: str) -> list[str]:
 
 async def outbox_revoked(sagas: Countermand, name: str) -> list[str]:
     await _run(sagas, _plan("mail_later:receipt", "book_item:room"), name)
-    assert (await sagas.arevoke(name, by="golden", reason="sent back")).state == "partly_compensated"
+    assert (await sagas.arevoke(name, by="golden", reason="sent back", scope=STAFF)).state == "partly_compensated"
     return [name]
 
 
@@ -143,7 +143,7 @@ async def graph_messages(sagas: Countermand, session: str) -> list[str]:
 
 async def batch(sagas: Countermand, _name: str) -> list[str]:
     """A batch of a line that commits, and of one that is refused."""
-    graph: Any = create_agent(Obedient(script=()), SLOW_BANK.declared)
+    graph = create_agent(Obedient(script=()), SLOW_BANK.declared)
     await sagas.arun_batch(["book_item:flight", "book_item:car"], graph=sagas.serve(graph, name="batches"))
     return await _ids_of(await sagas.client(), "BatchWorkflow")
 
@@ -152,15 +152,15 @@ async def revocation_job(sagas: Countermand, _name: str) -> list[str]:
     async with sagas.transaction() as saga:
         await take_seat.ainvoke({"what": "2B"})
     await (await sagas.client()).get_workflow_handle(saga.id).result()
-    preview = await sagas.apreview_revoke(Selection(id=saga.id), by="golden")
-    await sagas.aconfirm_revoke(preview.id, by="golden", reason="sent back")
+    preview = await sagas.apreview_revoke(Selection(id=saga.id), by="golden", scope=STAFF)
+    await sagas.aconfirm_revoke(preview.id, by="golden", reason="sent back", scope=STAFF)
     client = await sagas.client()
     return [saga.id, *await _ids_of(client, "RevocationJob"), *await _ids_of(client, "StoredData")]
 
 
 async def revocation_by_id(sagas: Countermand, name: str) -> list[str]:
     await _run(sagas, _plan("book_item:room"), name)
-    await sagas.arevoke(name, by="golden", reason="sent back")
+    await sagas.arevoke(name, by="golden", reason="sent back", scope=STAFF)
     return [name, *await _ids_of(await sagas.client(), "RevocationCheck")]
 
 

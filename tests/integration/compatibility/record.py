@@ -1,13 +1,12 @@
-"""Record what this version writes as a new folder in ``releases/``: ``make freeze RELEASE=0.6``."""
+"""Record what this version writes as a new folder in ``releases/``: ``make freeze RELEASE=0.7``."""
 
 import asyncio
 import logging
 import sys
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
-from datetime import timedelta
+from contextlib import contextmanager
 from pathlib import Path
-from shutil import copytree
+from shutil import copytree, ignore_patterns
 from tempfile import TemporaryDirectory
 
 from temporalio.api.namespace.v1 import NamespaceConfig
@@ -15,43 +14,23 @@ from temporalio.api.workflowservice.v1 import UpdateNamespaceRequest
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import Countermand, SagaRolledBack
-from countermand.agents.chat.session_state import SessionInput
-from countermand.agents.chat.workflows.chat_session import start_session
-from countermand.agents.langgraph.transaction.run_recorder import read_conversation
-from countermand.runtime.client import options_of
-from countermand.runtime.databases import open_checkpoints
+from countermand import Countermand, Settings
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, trust
-from countermand.testing.replay.bundling import make_bundle
-from countermand.testing.servers import until
-from tests.integration.compatibility.deployment import (
-    NAMESPACE,
-    TEMPORAL_FILE,
-    Deployment,
-    deployed,
-    freeze_state,
-    temporal_on,
-    write_keys,
-)
+from tests.integration.compatibility.agency import AGENCY, Agency
+from tests.integration.compatibility.deployment import DATABASES, NAMESPACE, TEMPORAL_FILE, new_storage, temporal_on
+from tests.integration.compatibility.dumps import freeze_state
 from tests.integration.compatibility.endings import ENDINGS, QUEUE, recorder_on_new_servers
 from tests.integration.compatibility.frozen import MANIFEST, checksum, manifest_of
 from tests.integration.compatibility.interface import interface
 from tests.integration.compatibility.long_sagas import LONG_SAGAS, OWN_QUEUE, TOOLS
-from tests.integration.compatibility.travel import AGENCY, CENTURY, thread
+from tests.integration.compatibility.programs import freeze_programs
+from tests.integration.compatibility.recorded_tests import IMPORTS_TESTS, run_recorded_tests
+from tests.integration.compatibility.stored_work import leave_work
+from tests.integration.compatibility.travel import CENTURY
+from tests.support.commands import Commands
 from tests.support.histories.files import SagaHistories, export_histories
 from tests.support.own_graphs import settings_for
 from tests.support.plans import PlannedSaga
-
-MESSAGES = {
-    "committed": "book:flight book:hotel",
-    "rolled-back": "book:bus book:car",
-    "refunded": "refund:cruise",
-    "earlier": "book:ferry",
-    "to-commit": "book:train ask:dinner book:dinner",
-    "to-roll-back": "book:tent ask:car book:car",
-    "half-undone": "book:boat book:cabin book:bike book:car",
-}
-"""The first message of each thread. The tests find a thread's saga by the keys of its items."""
 
 BUNDLED = ("committed", "rolled-back")
 
@@ -75,73 +54,39 @@ async def record_histories(histories: Path, scratch: Path) -> None:
                 await save(await sagas.client(), name, await run(sagas, f"golden-{name}"))
 
 
-async def record_state(state: Path, bundles: Path, scratch: Path) -> None:
-    write_keys(scratch)
-    trust(scratch / KEYRING_FILE, load_signer(scratch), 0)
-    # A running server would notice the new retention only after some seconds.
-    async with temporal_on(scratch / TEMPORAL_FILE) as temporal:
-        config = NamespaceConfig()
-        config.workflow_execution_retention_ttl.FromTimedelta(CENTURY)
-        await temporal.client.workflow_service.update_namespace(
-            UpdateNamespaceRequest(namespace=NAMESPACE, config=config)
-        )
+async def record_state(release: Path, database: str, scratch: Path) -> None:
+    AGENCY.become(Agency())
+    async with new_storage(scratch, database) as storage:
+        trust(scratch / KEYRING_FILE, load_signer(scratch), 0)
+        # A running server would notice the new retention only after some seconds.
+        async with temporal_on(scratch / TEMPORAL_FILE) as temporal:
+            config = NamespaceConfig()
+            config.workflow_execution_retention_ttl.FromTimedelta(CENTURY)
+            await temporal.client.workflow_service.update_namespace(
+                UpdateNamespaceRequest(namespace=NAMESPACE, config=config)
+            )
 
-    async with (
-        temporal_on(scratch / TEMPORAL_FILE) as temporal,
-        deployed(scratch, temporal.host, record_runs=True) as travel,
-    ):
-        with _without_stack_traces():
-            await _run_sagas(travel)
-            await until(lambda: _is_at_rest(temporal.client))
+        async with temporal_on(scratch / TEMPORAL_FILE) as temporal:
+            settings = storage.settings(temporal_host=temporal.host, record_runs=True)
+            with _without_stack_traces():
+                await leave_work(settings)
+            # A bundle does not depend on the database.
+            if database == "sqlite":
+                await _record_tests(settings, release / "bundles")
+        freeze_state(storage, release / database)
+
+
+async def _record_tests(settings: Settings, bundles: Path) -> None:
+    """Make tests of two threads as a user does. Their first run adds the provider's changes to the bundles."""
+    app = "tests.integration.compatibility.travel_app"
+    commands = Commands(settings.state_folder, settings.environment | IMPORTS_TESTS, cold=True)
+    with TemporaryDirectory() as scratch:
         for name in BUNDLED:
-            await _save_bundle(travel, name, bundles / f"{name}.json")
-    freeze_state(scratch, state, temporal_pid=temporal.pid)
-
-
-async def _run_sagas(travel: Deployment) -> None:
-    AGENCY.refuses_to_cancel = "cabin"
-    for name, text in MESSAGES.items():
-        with suppress(SagaRolledBack):
-            await travel.agent.ainvoke({"messages": [text]}, thread(name))
-    await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("request", idempotency_key="webhook-1"))
-
-    # The conversation becomes idle at once, so that it has no timer, and a later release has to read its stored state.
-    sagas = travel.sagas
-    soon = timedelta(milliseconds=100)
-    start = SessionInput(
-        task_queue=sagas.task_queue, graph=await travel.serve(), options=options_of(sagas.settings), idle_after=soon
-    )
-    await start_session(await sagas.client(), "chat", start)
-    assert await travel.say("chat", "book:tour") == "committed"
-
-
-async def _save_bundle(travel: Deployment, name: str, file: Path) -> None:
-    report = await travel.sagas.areport(travel.agent, thread(name))
-    assert report is not None
-    with closing(open_checkpoints(travel.sagas.settings)) as store:
-        bundle = await make_bundle(await travel.sagas.client(), read_conversation(store, report.id))
-    bundle.save(file)
-
-
-async def _is_at_rest(client: Client) -> bool:
-    """Whether no workflow has work, or a timer of less than 50 years. Then the date changes nothing in a test."""
-    async for run in client.list_workflows("ExecutionStatus = 'Running'"):
-        handle = client.get_workflow_handle(run.id)
-        now = (await handle.describe()).raw_description
-        if now.pending_activities or now.pending_children or now.HasField("pending_workflow_task"):
-            return False
-
-        short_timers: set[str] = set()
-        async for event in handle.fetch_history_events():
-            # In an event of another type, these attributes are empty.
-            timer = event.timer_started_event_attributes
-            if timer.timer_id and timer.start_to_fire_timeout.ToTimedelta() < CENTURY / 2:
-                short_timers.add(timer.timer_id)
-            short_timers.discard(event.timer_fired_event_attributes.timer_id)
-            short_timers.discard(event.timer_canceled_event_attributes.timer_id)
-        if short_timers:
-            return False
-    return True
+            options = ["--graph", f"{app}:agent", "--state", f"{app}:bookings", "-o", f"{scratch}/{name}.py"]
+            recorded = await commands.run("replay", "record", name, *options)
+            assert recorded.code == 0, recorded
+        await asyncio.to_thread(run_recorded_tests, Path(scratch))
+        copytree(scratch, bundles, ignore=ignore_patterns(".*", "__pycache__"))
 
 
 @contextmanager
@@ -159,13 +104,16 @@ def record(release: Path) -> None:
         sys.exit(f"{release.name} is recorded already, and a release is never recorded again: see CONTRIBUTING.md")
 
     # A recording that fails halfway leaves nothing in ``releases/``.
-    with TemporaryDirectory() as drafts, TemporaryDirectory() as first, TemporaryDirectory() as second:
+    with TemporaryDirectory() as drafts:
         draft = Path(drafts)
         (draft / "histories").mkdir()
-        (draft / "bundles").mkdir()
         (draft / "interface.txt").write_text("\n".join(sorted(interface())) + "\n", "utf-8")
-        asyncio.run(record_state(draft / "state", draft / "bundles", Path(first)))
-        asyncio.run(record_histories(draft / "histories", Path(second)))
+        freeze_programs(draft / "programs")
+        for database in DATABASES:
+            with TemporaryDirectory() as scratch:
+                asyncio.run(record_state(draft, database, Path(scratch)))
+        with TemporaryDirectory() as scratch:
+            asyncio.run(record_histories(draft / "histories", Path(scratch)))
         (draft / MANIFEST).write_text("\n".join(manifest_of(draft)) + "\n", "utf-8")
         copytree(draft, release)
     print(f'For FROZEN in test_frozen.py: "{release.name}": "{checksum(release / MANIFEST)}"')  # noqa: T201

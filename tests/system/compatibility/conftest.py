@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.compatibility.deployment import DATABASES
 from tests.integration.compatibility.frozen import RELEASES
 
 
@@ -24,3 +25,16 @@ def current_release(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyte
 )
 def release(request: pytest.FixtureRequest) -> Path:
     return request.param or request.getfixturevalue("current_release")
+
+
+@pytest.fixture(scope="session", params=DATABASES)
+def state(release: Path, request: pytest.FixtureRequest) -> Path:
+    """What a release has stored with one kind of database, which is the folder's name."""
+    return release / request.param
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """The gate continues the open work of the newest release, on SQLite."""
+    chosen = item.callspec.params if hasattr(item, "callspec") else {}
+    if item.path.name == "test_open_sagas.py" and chosen == {"release": RELEASES[-1], "state": "sqlite"}:
+        item.add_marker(pytest.mark.gate)

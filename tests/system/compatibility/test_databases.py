@@ -4,93 +4,116 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
+from langgraph.types import Command
 
+from countermand import CountermandError, TenantScope
+from countermand.runtime.databases import log_location, open_audit_log
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
+from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.receipt_checks import VerificationReport
 from countermand.saga.audit.verify import verify
-from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.testing import until
-from tests.integration.compatibility.deployment import TEMPORAL_FILE, Deployment, deployed, restore_state, temporal_on
-from tests.integration.compatibility.travel import AGENCY, Cancellation, thread
+from tests.integration.compatibility.agency import AGENCY
+from tests.integration.compatibility.deployment import (
+    TEMPORAL_FILE,
+    Deployment,
+    Storage,
+    deployed,
+    new_storage,
+    temporal_on,
+)
+from tests.integration.compatibility.dumps import read_provider, restore_state
+from tests.integration.compatibility.travel import thread
 
 
 @pytest.fixture(scope="module")
-def folder(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A release's state folder. The tests share it, and each has sagas of its own."""
-    folder = tmp_path_factory.mktemp("state")
-    restore_state(release, folder)
-    # Like the first worker of a new release, this migrates the tables.
-    AuditLog.in_folder(folder).close()
-    return folder
+async def storage(state: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Storage]:
+    """A release's databases. The tests share them, and each has sagas of its own."""
+    async with new_storage(tmp_path_factory.mktemp("state"), state.name) as storage:
+        restore_state(state, storage)
+        # Like the first worker of a new release, this migrates the tables.
+        open_audit_log(storage.settings()).close()
+        yield storage
 
 
 @pytest.fixture(scope="module")
-async def travel(folder: Path) -> AsyncGenerator[Deployment]:
-    async with temporal_on(folder / TEMPORAL_FILE) as temporal, deployed(folder, temporal.host) as travel:
+async def travel(storage: Storage) -> AsyncGenerator[Deployment]:
+    async with (
+        temporal_on(storage.folder / TEMPORAL_FILE) as temporal,
+        deployed(storage.settings(temporal_host=temporal.host)) as travel,
+    ):
         yield travel
 
 
-def verified(folder: Path) -> VerificationReport:
-    heads = read_heads(folder / HEADS_FILE)
-    with read_log(folder / LOG_FILE) as log:
-        return verify(log, read_keyring(folder / KEYRING_FILE), heads)
+def verified(storage: Storage) -> VerificationReport:
+    heads = read_heads(storage.folder / HEADS_FILE)
+    with read_log(log_location(storage.settings())) as log:
+        return verify(log, read_keyring(storage.folder / KEYRING_FILE), heads)
 
 
-def test_the_audit_log_verifies(folder: Path) -> None:
-    verification = verified(folder)
+def test_the_audit_log_verifies(storage: Storage) -> None:
+    verification = verified(storage)
 
     assert verification.findings == ()
     assert verification.size >= 6
 
 
-async def test_a_new_saga_extends_the_audit_log(travel: Deployment, folder: Path) -> None:
-    state = await travel.agent.ainvoke({"messages": ["book:balloon"]}, thread("new"))
-    report = await travel.sagas.areport(state)
+async def test_a_new_saga_extends_the_audit_log(travel: Deployment, storage: Storage) -> None:
+    result = await travel.agent.ainvoke({"messages": ["book:balloon"]}, thread("new"))
+    report = await travel.sagas.areport(result)
     assert report is not None
 
     async def is_appended() -> bool:
-        with read_log(folder / LOG_FILE) as log:
+        with read_log(log_location(storage.settings())) as log:
             return bool(log.leaves_of(report.id))
 
     await until(is_appended)
-    assert verified(folder).findings == ()
+    assert verified(storage).findings == ()
 
 
-async def test_a_saga_is_revoked_from_its_record_with_its_arguments_and_keys(travel: Deployment) -> None:
-    (flight,) = AGENCY.keys_of("flight")
-    (hotel,) = AGENCY.keys_of("hotel")
+async def test_a_saga_is_revoked_from_its_record_with_its_arguments_and_keys(travel: Deployment, state: Path) -> None:
     # The thread's checkpoints name its saga.
     committed = await travel.sagas.areport(travel.agent, thread("committed"))
     assert committed is not None
 
-    report = await travel.sagas.arevoke(committed.id, by="grace", reason="booked twice")
+    report = await travel.sagas.arevoke(committed.id, by="grace", reason="booked twice", scope=TenantScope())
 
-    assert AGENCY.cancellations == [
-        Cancellation("hotel", "reference of hotel", call_key=hotel, undo_key=undo_key_of(hotel)),
-        Cancellation("flight", "reference of flight", call_key=flight, undo_key=undo_key_of(flight)),
-    ]
+    assert AGENCY.cancellations_of("flight", "hotel") == read_provider(state).undos_of("hotel", "flight")
     assert report.state == "compensated"
 
 
 async def test_a_claim_of_once_per_still_holds(travel: Deployment) -> None:
-    state = await travel.agent.ainvoke({"messages": ["refund:cruise refund:safari"]}, thread("another"))
+    result = await travel.agent.ainvoke({"messages": ["refund:cruise refund:safari"]}, thread("another"))
 
-    assert AGENCY.refunds == ["safari"]
-    assert "refund 1 of cruise" in state["messages"][2].text
+    assert AGENCY.refunds == ["cruise", "safari"]
+    assert "refund 1 of cruise" in result["messages"][2].text
 
 
 async def test_a_repeated_request_has_no_second_effect(travel: Deployment) -> None:
     booked = AGENCY.keys_of("taxi")
 
-    state = await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("repeat", idempotency_key="webhook-1"))
+    result = await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("repeat", idempotency_key="webhook-1"))
 
     assert AGENCY.keys_of("taxi") == booked
-    assert "reference of taxi" in [message.text for message in state["messages"]]
+    assert "reference of taxi" in [message.text for message in result["messages"]]
 
 
 async def test_a_thread_continues(travel: Deployment) -> None:
     await travel.agent.ainvoke({"messages": ["book:same"]}, thread("earlier"))
 
     assert len(AGENCY.keys_of("ferry")) == 2
+
+
+@pytest.mark.xfail(raises=CountermandError, reason="only the deleted history has the result of that call")
+async def test_a_thread_at_a_committed_pause_does_not_repeat_the_call_before_it(travel: Deployment) -> None:
+    result = await travel.guide.ainvoke(Command(resume="opera"), thread("committed-pause"))
+
+    assert [len(AGENCY.keys_of(item)) for item in ("museum", "opera")] == [1, 1]
+    assert result["messages"][-1].text == "reference of museum, reference of opera"
+
+
+async def test_a_paused_batch_runs_only_its_remaining_line(travel: Deployment) -> None:
+    await travel.run_batch()
+
+    assert [len(AGENCY.keys_of(item)) for item in ("tram", "scooter", "zeppelin")] == [1, 1, 1]

@@ -1,49 +1,21 @@
-"""Follows every page that has commands: the README, the tutorial, the guides and the examples.
-
-To be quick, the commands are forked, and each page has a namespace of a shared server. With ``--full``, everything is
-as for a reader: new interpreters, and the embedded servers. A page that runs ``countermand up`` always gets those.
-"""
+"""Follows every page that has commands: the README, the tutorial, the guides and the examples."""
 
 import asyncio
-import base64
-import secrets
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
 
-from countermand.saga.audit.keys import create_development_key
-from countermand.testing.servers import new_namespace
-from tests.support.reader import Reader, reader_of
-from tests.support.servers.redis_servers import RedisServer, valkey_program
+from tests.support.reader import Reader
+from tests.system.docs.terminal import commands_of, reader_with_servers
 from tests.unit.docs.blocks import ROOT, Command, blocks_of, name_of, pages
 
 TUTORIAL = ROOT / "docs/tutorial.md"
 
 
-def commands_of(page: Path) -> list[str]:
-    return [command.line for block in blocks_of(page) for command in block.commands]
-
-
 @pytest.fixture
-def servers(page: Path, tmp_path: Path, full: bool) -> Iterator[dict[str, str]]:
-    if full or any(line.startswith("countermand up") for line in commands_of(page)):
-        yield {}
-        return
-    create_development_key(tmp_path / "state")
-    host, namespace = new_namespace()
-    with RedisServer(valkey_program(), tmp_path) as redis:
-        yield {
-            "COUNTERMAND_TEMPORAL_HOST": host,
-            "COUNTERMAND_NAMESPACE": namespace,
-            "COUNTERMAND_REDIS_URL": f"redis://127.0.0.1:{redis.port}",
-            "COUNTERMAND_PAYLOAD_KEY": base64.b64encode(secrets.token_bytes(32)).decode(),
-        }
-
-
-@pytest.fixture
-async def reader(page: Path, tmp_path: Path, servers: dict[str, str], full: bool) -> AsyncGenerator[Reader]:
-    async with reader_of(page, tmp_path, servers, cold=full) as reader:
+async def reader(page: Path, tmp_path: Path, full: bool) -> AsyncGenerator[Reader]:
+    async with reader_with_servers(page, tmp_path, full=full) as reader:
         yield reader
 
 
