@@ -209,14 +209,24 @@ async function say(id, text) {
   if (!id) go(`/chat/${session}`);
   Object.assign(local, { session, sent: { text } });
   app.refresh();
-  const ticket = await act("say", { session, text }, newId("turn"));
-  if (ticket) local.sent = { text, saga: ticket.saga_id };
-  else {
+  const ticket = await act("say", { session, text }, keyFor(session, text));
+  if (ticket) {
+    sessionStorage.removeItem(session);
+    local.sent = { text, saga: ticket.saga_id };
+  } else {
     local.sent = null;
     document.querySelector(".composer textarea").value = text;
   }
   app.refresh();
   scrollToEnd();
+}
+
+/** A message that got no response may have arrived. If it is sent again next, even after a reload, it keeps its key. */
+function keyFor(session, text) {
+  const unconfirmed = JSON.parse(sessionStorage.getItem(session));
+  const key = unconfirmed?.text === text ? unconfirmed.key : newId("turn");
+  sessionStorage.setItem(session, JSON.stringify({ text, key }));
+  return key;
 }
 
 function scrollToEnd() {
