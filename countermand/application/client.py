@@ -47,7 +47,7 @@ from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, Waiting
 from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.temporal_queries import unreachable_means
-from countermand.saga.model.access import DEFAULT_TENANT, UNSET_SCOPE, Scope, TenantScope, UnsetScope, check_scope
+from countermand.saga.model.access import UNSET_SCOPE, Scope, UnsetScope, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -547,7 +547,13 @@ class Countermand:
             return await wait_for_results(client, batch_id, checked)
 
     async def arevoke(
-        self, saga_id: str, *, by: str, reason: str, scope: Scope = DEFAULT_TENANT, despite_conflicts: bool = False
+        self,
+        saga_id: str,
+        *,
+        by: str,
+        reason: str,
+        scope: Scope | UnsetScope = UNSET_SCOPE,
+        despite_conflicts: bool = False,
     ) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
@@ -556,13 +562,15 @@ class Countermand:
             by: Who decided, for the audit log.
             reason: The reason, for the audit log.
             scope: The signed-in user, who reaches only the sagas that they have started; or an operator's tenant.
+                Only a saga without a principal needs none.
             despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
         Raises:
-            NotRevocable: It is outside the scope, did not commit, did nothing that can be undone, or has a conflict; or
-                its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
+            NotRevocable: It is outside the scope, did not commit, did nothing that can be undone, has a conflict or
+                can't be checked; or its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's
+                ``confirm_revoke``.
             ToolMissing: This process does not have one of its undos.
-            ValueError: The scope names no user.
+            ValueError: The scope names no user, or is missing for a saga that has a principal.
 
         Example::
 
@@ -573,7 +581,6 @@ class Countermand:
         """
         from countermand.saga.revocation.client import check_may_revoke, revoke
 
-        check_scope(scope)
         actor = _actor(by, scope)
         client = await self.client()
         with unreachable_means(_MAY_BE_REVOKING):
@@ -594,12 +601,11 @@ class Countermand:
         Args:
             selection: The sagas.
             by: Who asks, for the audit log.
-            scope: As in ``revoke``. By default, ``by`` is an operator of the selection's tenant, unless the selection
-                names that very ``user``.
+            scope: As in ``revoke``. Without it, no saga that matches may have a principal.
 
         Raises:
             NotRevocable: No committed saga of the scope matches, or the ``last`` one is not known yet.
-            ValueError: The scope names no user.
+            ValueError: The scope names no user, or is missing although a saga that matches has a principal.
 
         Example::
 
@@ -611,10 +617,10 @@ class Countermand:
         """
         from countermand.saga.revocation.client import preview_revoke
 
-        scope = _scope_of_revocation(scope, by, selection)
+        actor = _actor(by, scope)
         own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
         with unreachable_means("Nothing was undone"):
-            return await preview_revoke(await self.client(), own, actor=_actor(by, scope), scope=scope)
+            return await preview_revoke(await self.client(), own, actor=actor, scope=scope)
 
     async def aconfirm_revoke(
         self, preview_id: str, *, by: str, reason: str, scope: Scope | UnsetScope = UNSET_SCOPE
@@ -630,16 +636,15 @@ class Countermand:
         Raises:
             NotRevocable: The preview is outside the scope, has expired or has nothing to undo; or ``four_eyes`` needs
                 another person.
-            ValueError: The scope names no user.
+            ValueError: The scope names no user, or is missing although the preview was made with one.
         """
         from countermand.saga.revocation.client import check_may_control, confirm_revoke, read_status
 
+        actor = _actor(by, scope)
         client = await self.client()
         with unreachable_means(_MAY_BE_REVOKING):
-            status = await read_status(client, preview_id)
-            scope = _scope_of_revocation(scope, by, status.selection)
-            check_may_control(status, scope)
-            return await confirm_revoke(client, preview_id, actor=_actor(by, scope), reason=reason)
+            check_may_control(await read_status(client, preview_id), scope)
+            return await confirm_revoke(client, preview_id, actor=actor, reason=reason)
 
     run_batch = blocking(arun_batch)
     revoke = blocking(arevoke)
@@ -769,19 +774,10 @@ async def _check_may_read(client: Client, saga_id: str, scope: Scope | UnsetScop
         raise SagaNotFound(f"saga {saga_id!r} does not exist for {scope}")
 
 
-def _scope_of_revocation(given: Scope | UnsetScope, by: str, selection: "Selection") -> Scope:
-    """Check a ``scope`` argument, or choose its default.
-
-    If ``by`` is the selection's user, the default is that user's scope. Otherwise it is the selection's whole tenant.
-    """
-    if given is UNSET_SCOPE:
-        return selection.scope if selection.user == by else TenantScope(tenant=selection.tenant)
-    check_scope(given)
-    return given
-
-
-def _actor(by: str, scope: Scope) -> str:
-    """Name a person for the audit log."""
+def _actor(by: str, scope: Scope | UnsetScope) -> str:
+    """Name the person who revokes, for the audit log. Raises ``ValueError`` for a scope that names no user."""
+    if scope is not UNSET_SCOPE:
+        check_scope(scope)
     role = "customer" if isinstance(scope, Principal) else "operator"
     return f"{role}:{checked_id('by', by)}"
 

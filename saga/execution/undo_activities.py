@@ -19,6 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
+from countermand.saga.execution.later_sagas import harmed_sagas
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.results import (
     log_for_saga,
@@ -34,7 +35,14 @@ from countermand.saga.execution.undo_verification import (
     verify_restore,
 )
 from countermand.saga.execution.undoable import check_undoable, check_undoable_again
-from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
+from countermand.saga.history.runs import (
+    ClosedSaga,
+    StepPayloads,
+    describe_workflow,
+    load_payloads,
+    read_closed,
+    read_closed_since,
+)
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.activity_inputs import (
@@ -46,7 +54,8 @@ from countermand.saga.model.activity_inputs import (
     undo_activity_name,
     undoable_name,
 )
-from countermand.saga.model.changed_values import UndoPreview
+from countermand.saga.model.changed_values import UndoPreview, saga_mark
+from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
     AuditLogRewound,
@@ -169,6 +178,7 @@ async def _undo_step(
             is_repeat = step.check is not None or loaded.call.attempt > 1
             check = check_undoable_again if is_repeat else check_undoable
             await check(tool, loaded.call, loaded.args, loaded.result)
+            await _check_harms_no_saga(step, tool, loaded)
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
         except ToolRefused as refusal:
@@ -177,6 +187,17 @@ async def _undo_step(
                 await _raise_objection(tool, loaded, refusal)
             raise
     return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _check_harms_no_saga(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:
+    """Raise ``UndoConflict`` if a later saga relies on a revoked call. Unlike a preview, the undo holds its locks."""
+    # A recheck follows an undo that has passed this check.
+    if step.check is not None or not await _is_revoked(step.call):
+        return
+    recorded = await _read_recorded(step.call.saga_id, step.call.execution, step.call.step_no)
+    harmed = recorded and await harmed_sagas(tool, *recorded)
+    if harmed and await finds_effect(tool, loaded.call, loaded.args) is not False:
+        raise UndoConflict(min(harmed.values()), NOT_UNDOABLE)
 
 
 async def _raise_objection(tool: ToolSpec, loaded: _CallToUndo, refusal: ToolRefused) -> None:
@@ -270,7 +291,7 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     @activity.defn(name=preview_name(tool.name))
     async def preview(given: PreviewInput) -> UndoPreview:
         async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, tool.lookup_timeout)):
-            step = await _committed_step(given)
+            saga, step = await _committed_step(given)
             if not step.in_effect or await is_superseded(activity.client(), step.call):
                 return UndoPreview(is_gone=True)
 
@@ -281,25 +302,39 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 await check_undoable(tool, call, args, step.result)
             except UndoConflict as objection:
                 return UndoPreview(objection=str(objection))
-            if tool.preview is not None:
-                return await tool.preview(call, args)
-
-            is_found = await finds_effect(tool, call, args)
-            if is_found is False and tool.probes_by_values:
-                # Say a booking was moved to another day. Its probe misses it now, just as if it had been cancelled.
-                if not tool.undo_names_effect:
-                    return UndoPreview(is_gone=True, may_have_changed=True)
-                is_found = None
-            return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
+            found = await _look_at_provider(tool, call, args)
+            harmed = await harmed_sagas(tool, saga, step)
+            return found.model_copy(update={"harmed": harmed, "uses": (*found.uses, saga_mark(call))})
 
     return preview
 
 
-async def _committed_step(given: PreviewInput) -> RecordedStep:
+async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel) -> UndoPreview:
+    """What a tool's ``read`` or probe shows of a committed call."""
+    if call.snapshot is not None and call.snapshot.changed_nothing:
+        # There is nothing to restore. But until its saga is revoked, it relies on the one that has set its values.
+        return UndoPreview()
+    if tool.preview is not None:
+        return await tool.preview(call, args)
+
+    if await finds_effect(tool, call, args) is False:
+        # Say a booking was moved to another day. A probe by values misses it now, just as if it had been cancelled.
+        if not tool.probes_by_values:
+            return UndoPreview(is_gone=True)
+        if not tool.undo_names_effect:
+            return UndoPreview(is_gone=True, may_have_changed=True)
+    return UndoPreview(has_looked=tool.undoable is not None)
+
+
+async def _committed_step(given: PreviewInput) -> tuple[ClosedSaga, RecordedStep]:
     """Read a step from its saga's record. Raises ``ToolRefused`` unless that still has its arguments and result."""
-    record = await read_closed(activity.client(), given.saga_id, given.execution)
-    steps = record.steps if record else ()
-    step = next((step for step in steps if step.no == given.step_no), None)
-    if step is None or step.left_out is not None:
+    recorded = await _read_recorded(given.saga_id, given.execution, given.step_no)
+    if recorded is None or recorded[1].left_out is not None:
         raise ToolRefused("its record has expired, or was erased")
-    return step
+    return recorded
+
+
+async def _read_recorded(saga_id: str, execution: str, step_no: int) -> tuple[ClosedSaga, RecordedStep] | None:
+    """Read a saga's record, and one of its steps."""
+    record = await read_closed(activity.client(), saga_id, execution)
+    return record and next(((record, step) for step in record.steps if step.no == step_no), None)

@@ -9,7 +9,8 @@ Say Olga starts a batch, and one of its lines charges Ada a fee::
     TenantScope()                yes     yes      an operator of its tenant
     TenantScope(tenant="acme")   no      no
 
-A ``Principal`` always stands for one user. So a missing user id can't turn into the scope of a whole tenant.
+A ``Principal`` always stands for one user. So a missing user id can't turn into the scope of a whole tenant. Nor can a
+missing ``scope``: a revocation without one is an error, unless its sagas have no principal.
 """
 
 from dataclasses import dataclass
@@ -48,7 +49,8 @@ class UnsetScope(Enum):
 
 
 UNSET_SCOPE: Final = UnsetScope.UNSET_SCOPE
-DEFAULT_TENANT = TenantScope()
+
+_NAME_A_SCOPE = "pass the signed-in user's Principal, or for an operator TenantScope(tenant=...)"
 
 Scope = Principal | TenantScope
 """What a request may reach: that of one user, or of a whole tenant."""
@@ -84,7 +86,9 @@ def check_scope(scope: object) -> None:
     """Raise ``ValueError`` unless an application's ``scope`` argument names a user, or explicitly a whole tenant."""
     names_user = isinstance(scope, Principal) and scope.user is not None
     if not names_user and not isinstance(scope, TenantScope):
-        raise ValueError(
-            f"scope is {scope!r}, which names no user: pass the signed-in user's Principal, or for an operator "
-            "TenantScope(tenant=...)"
-        )
+        raise ValueError(f"scope is {scope!r}, which names no user: {_NAME_A_SCOPE}")
+
+
+def missing_scope(problem: str) -> ValueError:
+    """The error for a revocation that has no ``scope``, and would reach the saga of a user or of a named tenant."""
+    return ValueError(f"scope= is missing, and {problem}: {_NAME_A_SCOPE}")

@@ -8,14 +8,18 @@ from ``ours``, so the preview can show that the undo would conflict.
 import hashlib
 import json
 from collections.abc import Iterator
+from operator import not_
 from typing import Self
 
-from pydantic import JsonValue
+from pydantic import Field, JsonValue
 
 from countermand.saga.model.conflicts import FieldDifference
-from countermand.saga.model.types import FrozenModel, Text
+from countermand.saga.model.types import FrozenModel, StepContext, Text
 
 _LONGEST_REFERENCE = 100
+
+MOST_HARMED = 5
+"""How many later sagas a preview names. One is enough for a conflict, but the same job may revoke it first."""
 
 
 class ChangedValue(FrozenModel):
@@ -51,7 +55,7 @@ class UndoPreview(FrozenModel):
     """What the undo of one call would find.
 
     Attributes:
-        has_looked: False if the tool can't preview its undo.
+        has_looked: False if the tool can't see a conflict. A probe can't: it finds an order that has shipped, too.
         is_gone: Whether its probe no longer finds the effect.
         may_have_changed: Whether that probe would also miss an effect whose values somebody has changed.
         cells: What the undo would restore.
@@ -59,6 +63,7 @@ class UndoPreview(FrozenModel):
         objection: Why the tool's ``undoable`` forbids the undo. No undo of a later step is expected to change that.
         changes: Digests of the objects that the undo would change.
         uses: Digests of the objects that the call's effect refers to.
+        harmed: Why the call must stay, by the ``saga_mark`` of each of the first later sagas that rely on it.
     """
 
     has_looked: bool = True
@@ -69,11 +74,17 @@ class UndoPreview(FrozenModel):
     objection: Text = ""
     changes: tuple[str, ...] = ()
     uses: tuple[str, ...] = ()
+    harmed: dict[str, Text] = Field(default={}, exclude_if=not_)
 
 
 def short_digest(value: JsonValue) -> str:
     """A short digest, by which values and objects are compared."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def saga_mark(call: StepContext) -> str:
+    """The digest that stands for a call's saga, as if that were an object which each of its calls uses."""
+    return short_digest(["saga", call.saga_id, call.execution])
 
 
 def value_digest(shown: JsonValue) -> str:

@@ -48,11 +48,13 @@ class SnapshotReaders:
     Attributes:
         before: Reads the object that the call is about to change. Raises ``ToolRefused`` if no undo could restore it.
         after: Reads it again after the call. Returns None if there is no snapshot from before.
+        intended: Returns the fields that the call was to set, and reads nothing.
         write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
     """
 
     after: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot | None]]
     before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]]
+    intended: Callable[[StepContext, BaseModel], Awaitable[JsonObject]]
     write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
 
 

@@ -8,7 +8,7 @@ operator can find it by the tool or by the id, because each becomes a search ter
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 
@@ -16,8 +16,10 @@ from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
+from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.exception_formatting import as_title
 from countermand.saga.model.ids import BATCH_QUEUE
+from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
@@ -102,6 +104,28 @@ class SagaQuery(SagaFilters):
 def term(kind: str, value: str) -> str:
     """Hash a tool name or an id into a search term, so that the index does not show the providers' ids."""
     return hashlib.sha256(f"{kind} {value}".encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+HAS_EFFECT_TERMS = term("index", "effects")
+"""The term of each saga whose ``effect_terms`` are in the index. Records from 0.6 lack them."""
+
+
+def lock_terms(names: Iterable[str]) -> set[str]:
+    """Return the search terms of some locks."""
+    return {term("lock", name) for name in names}
+
+
+def effect_terms(step: RecordedStep, task_queue: str) -> set[str]:
+    """Return the terms that two calls share if they may have changed one object.
+
+    A call's locks name its object. Without any, only its user's equal call with an equal result has the same.
+    """
+    terms = lock_terms(step.call.locks)
+    if not declared_locks(step.call.locks):
+        caller = step.call.principal.model_dump(mode="json")
+        call = short_digest([task_queue.removesuffix(BATCH_QUEUE), caller, step.tool, step.args, step.result])
+        terms.add(term("call", call))
+    return terms
 
 
 def contents_of(

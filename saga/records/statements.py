@@ -24,6 +24,7 @@ from sqlalchemy.orm import InstrumentedAttribute, aliased
 from countermand.saga.audit.chain import SagaRecordDigest
 from countermand.saga.audit.database import (
     HOUR,
+    LockRow,
     OncePerClaimRow,
     RecordRow,
     RecordVersionRow,
@@ -297,6 +298,14 @@ def by_end(
     return query.order_by(RecordRow.decided.desc(), RecordRow.saga.desc())
 
 
+def of_users(scope: Scope, filters: SagaFilters, *, since: int) -> Select[int]:
+    """Build the query for the sagas that match some filters, act for a user, and were not undone."""
+    is_not_undone = RecordRow.state.not_in([SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED])
+    query = select(RecordRow.id).where(RecordRow.account.is_not(None), is_not_undone, RecordRow.decided >= since)
+    query, _ = _filtered(query, scope, filters, is_rare_state=False)
+    return query
+
+
 def lasting_with_any(terms: Collection[str], *, since: int) -> Select[str]:
     """Build the query for the committed and kept sagas of all tenants; if there are terms, for those with any."""
     query = select(RecordRow.saga).where(RecordRow.state.in_(LASTING), RecordRow.decided >= since)
@@ -313,6 +322,46 @@ def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Selec
         .where(SearchTermRow.term.in_(terms), SearchTermRow.tenant == tenant)
         .where(RecordRow.state != SagaState.COMPENSATED, RecordRow.decided >= since)
     )
+
+
+def ended_after(saga: ClosedSaga) -> Select[str, str]:
+    """Build the query for the sagas of all tenants that first closed after a saga, and were not undone; oldest first.
+
+    A record has only the time of its last closing, which may be that of a revocation. So this asks its versions.
+    """
+    own = aliased(RecordRow)
+    version = aliased(RecordVersionRow)
+    committed = (
+        select(func.min(version.decided))
+        .join(own, own.id == version.record)
+        .where(own.saga == saga.id, own.execution == _execution_of(saga))
+        .scalar_subquery()
+    )
+    has_closed_before = exists().where(RecordVersionRow.record == RecordRow.id, RecordVersionRow.decided <= committed)
+    return (
+        select(RecordRow.saga, RecordRow.execution)
+        .where(RecordRow.state != SagaState.COMPENSATED, ~has_closed_before)
+        .order_by(RecordRow.decided)
+    )
+
+
+def has_any(terms: Collection[str]) -> ColumnElement[bool]:
+    """Build the condition that a record has one of these search terms, which few records have."""
+    return RecordRow.id.in_(select(SearchTermRow.record).where(SearchTermRow.term.in_(terms)))
+
+
+def lacks(term: str) -> ColumnElement[bool]:
+    """Build the condition that a record does not have a search term, which most records have."""
+    return ~exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term == term)
+
+
+def open_holders_of(lock_digests: Collection[str]) -> Select[str]:
+    """Build the query for the sagas that hold one of these locks, and have no record yet."""
+    # The owner of a lock is ``<saga id>:<execution>``. A revocation holds it for that owner, from another workflow.
+    is_own_workflow = LockRow.owner.startswith(LockRow.workflow + ":")
+    has_record = exists().where(RecordRow.saga == LockRow.workflow)
+    is_granted = LockRow.waits_until.is_(None)
+    return select(LockRow.workflow).where(LockRow.lock.in_(lock_digests), is_granted, is_own_workflow, ~has_record)
 
 
 def _filtered(

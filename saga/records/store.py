@@ -17,6 +17,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import NamedTuple, TypeVar, TypeVarTuple
 
+from cachetools import LRUCache
 from sqlalchemy import Connection, Engine, Row, Select, select
 from temporalio import activity
 from temporalio.client import Client
@@ -26,7 +27,7 @@ from typing_extensions import override
 
 from countermand.saga.audit.chain import AuditReceipt
 from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow
-from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries
+from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries, digest
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
@@ -44,7 +45,16 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, jobs, statements
 from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
-from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery, contents_of, origin_labels, term
+from countermand.saga.records.search import (
+    HAS_EFFECT_TERMS,
+    SagaFilters,
+    SagaListItem,
+    SagaQuery,
+    contents_of,
+    effect_terms,
+    origin_labels,
+    term,
+)
 from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
@@ -56,6 +66,7 @@ _LIST_ITEM = "summary of a saga"
 
 _READ_AT_ONCE = 10_000
 _TERMS_PER_QUERY = 2_000
+_CACHED_RECORDS = 100_000
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -115,6 +126,7 @@ class SagaRecordStore(ClosedSagaStore):
         self._database = database
         self._retention = retention
         self._watermarks = watermarks
+        self._unindexed_terms = LRUCache[tuple[str, str], set[str]](_CACHED_RECORDS)
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
@@ -233,6 +245,37 @@ class SagaRecordStore(ClosedSagaStore):
         query = statements.by_end(scope, filters, before, states=states, since=self._expiry_cutoff())
         rows = await self._rows(query.limit(limit))
         return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
+
+    async def has_saga_of_user(self, scope: Scope, filters: SagaFilters) -> bool:
+        """Whether any saga that matches these filters acts for a user, and was not undone."""
+        return bool(await self._rows(statements.of_users(scope, filters, since=self._expiry_cutoff()).limit(1)))
+
+    async def ended_after(
+        self, client: Client, saga: ClosedSaga, effects: Collection[str], ids: Collection[str]
+    ) -> list[Row[str, str]]:
+        """Find the sagas that have ended after a saga, were not undone, and have one of these terms.
+
+        Returns the id and the execution of each. ``effects`` are ``effect_terms``, and ``ids`` are terms of ids.
+        """
+        later = statements.ended_after(saga)
+        found = [*await self._rows(later.where(statements.has_any([*effects, *ids])))]
+
+        # Only a saga from before the index of effects can be followed by others that are not in it.
+        is_unindexed = statements.lacks(HAS_EFFECT_TERMS)
+        if effects and await self._rows(select(RecordRow.id).filter_by(saga=saga.id).where(is_unindexed)):
+            unindexed = await self._rows(later.where(is_unindexed))
+            found += [row for row in unindexed if (await self._read_effect_terms(client, *row)).intersection(effects)]
+        return found
+
+    async def is_locked_by_open_saga(self, client: Client, locks: Collection[str]) -> bool:
+        """Whether a saga holds one of these locks, and has no record yet."""
+        return bool(await self._rows(statements.open_holders_of([digest([client.namespace, name]) for name in locks])))
+
+    async def _read_effect_terms(self, client: Client, saga_id: str, execution: str) -> set[str]:
+        """Read a record's ``effect_terms`` from its body. They are cached, since a job asks for each of its steps."""
+        if (saga_id, execution) not in self._unindexed_terms and (saga := await self.find(client, saga_id, execution)):
+            self._unindexed_terms[saga_id, execution] = _effect_terms_of(saga)
+        return self._unindexed_terms.get((saga_id, execution), set[str]())
 
     async def list_items_of(self, client: Client, scope: Scope, saga_ids: Collection[str]) -> list[SagaListItem]:
         """Return the list items of the sagas with these ids that belong to ``scope``, the newest first."""
@@ -388,6 +431,10 @@ def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:
     return versions[-1].model_copy(update={**original, "steps": ordered_steps})
 
 
+def _effect_terms_of(saga: ClosedSaga) -> set[str]:
+    return {HAS_EFFECT_TERMS}.union(*(effect_terms(step, saga.task_queue) for step in (*saga.steps, *saga.repeated)))
+
+
 def records_of(client: Client) -> SagaRecordStore:
     """Return a client's store of closed sagas, or an empty store if it has no audit log."""
     records = closed_sagas_of(client)
@@ -414,7 +461,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     location_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.first_call.execution)
     return SagaRecordWrite(
         saga,
-        contents.terms,
+        contents.terms | _effect_terms_of(saga),
         line=await seal(client, item, location_of(_LIST_ITEM, *location_columns)),
         body=await seal(client, saga, location_of(_BODY, *location_columns)),
         claims=claims.claims_of(saga, microseconds(saga.decided), envelope_of(client)),

@@ -9,11 +9,11 @@ itself would have.
 import asyncio
 from collections.abc import Collection, Sequence
 from datetime import timedelta
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from pydantic import AliasPath, BaseModel, Field
 from temporalio import workflow
-from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus, WorkflowHandle
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 
@@ -46,6 +46,8 @@ from countermand.saga.model.toolset import Toolset, served_tools, tools_of
 from countermand.saga.model.types import ANONYMOUS, EffectKind, FrozenModel, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import final_state, read_report, read_saga
 from countermand.saga.recovery.stuck import why_stuck
+
+T = TypeVar("T")
 
 _WORKER_WITHIN = timedelta(seconds=15)
 """How long a revocation may wait for a worker before its caller gets an error."""
@@ -209,17 +211,19 @@ async def revoke_as(client: Client, saga_id: str, why: RevocationTrigger, reason
     """Undo a committed saga, and wait for the result. Its caller makes the checks: see ``revocation.client.revoke``."""
     await _start_revocation(client, saga_id, why, reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
+    return await result_unless_stuck(client, handle, f"the revocation of {saga_id} is stored, but not finished")
+
+
+async def result_unless_stuck(client: Client, handle: WorkflowHandle[Any, T], consequence: str) -> T:
+    """Wait for a workflow. If no worker can run it, raise ``CountermandError`` with the ``consequence`` of that."""
     result = asyncio.create_task(handle.result())
     try:
         while True:
             finished, _ = await asyncio.wait([result], timeout=_CHECK_EVERY_SECONDS)
             if finished:
                 return result.result()
-            # Without a worker that can run the undos, the result would never come.
             if stuck := await why_stuck(client, handle.id, _WORKER_WITHIN):
-                raise CountermandError(
-                    f"the revocation of {saga_id} is stored, but not finished: {stuck.detail}: {stuck.what_to_do}"
-                )
+                raise CountermandError(f"{consequence}: {stuck.detail}: {stuck.what_to_do}")
     finally:
         result.cancel()
 

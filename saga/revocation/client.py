@@ -13,22 +13,28 @@ from temporalio.client import (
     WorkflowFailureError,
     WorkflowUpdateFailedError,
 )
-from temporalio.exceptions import TimeoutError as WorkflowTimeout
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
 from countermand.saga.history.temporal_queries import if_found, read_start_input
-from countermand.saga.model.access import DEFAULT_TENANT, Ownership, Scope
+from countermand.saga.model.access import UNSET_SCOPE, Ownership, Scope, TenantScope, UnsetScope, missing_scope
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState, is_unresolved
-from countermand.saga.model.types import Principal
+from countermand.saga.model.types import ANONYMOUS, Principal
 from countermand.saga.recovery.residuals_client import latest_report
-from countermand.saga.recovery.saga_reader import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, revocation, revoke_as, still_running
+from countermand.saga.recovery.saga_reader import read_saga, read_state
+from countermand.saga.recovery.undo_saga import (
+    NotRevocable,
+    RevocationTrigger,
+    result_unless_stuck,
+    revocation,
+    revoke_as,
+    still_running,
+)
 from countermand.saga.revocation.job import (
     JobConfirmation,
     JobPhase,
@@ -46,6 +52,7 @@ from countermand.saga.revocation.selection import (
     SelectedSaga,
     Selection,
     SelectionCursor,
+    check_is_anonymous,
     read_page,
     resolved,
     selected_saga,
@@ -61,7 +68,9 @@ _WORKER_WITHIN = timedelta(seconds=60)
 _APPEND_TIMEOUT = timedelta(seconds=10)
 """How long a revocation waits for its saga's record."""
 
-_CHECK_TIMEOUT = timedelta(seconds=15)
+_CHECK_TIMEOUT = timedelta(minutes=30)
+"""When a check ends whose caller has given up on it."""
+
 _POLL_BACKOFF = Backoff(0.05, 1, factor=1.5)
 
 _IN_PREVIEW: dict[str, str] = {
@@ -80,6 +89,11 @@ _IN_REPORT: dict[str, str] = {
     **_IN_PREVIEW,
     ExpectedOutcome.CONFLICT: "with a conflict left whole",
     ExpectedOutcome.UNAVAILABLE: "could not be undone",
+}
+_ADVICE_IF_LEFT_WHOLE = {
+    ExpectedOutcome.CONFLICT: "a preview shows the later change. To undo the steps up to the conflict, and then decide "
+    "it, pass --despite-conflicts",
+    ExpectedOutcome.UNAVAILABLE: "a preview shows why. Try again, or to let the undos wait, pass --despite-conflicts",
 }
 
 
@@ -107,7 +121,11 @@ def in_a_sentence(status: RevocationJobStatus) -> str:
         return "No saga will be undone."
     if status.confirmation is None:
         return _describe_totals(status.preview, _IN_PREVIEW, money_label="Money to return")
-    return _describe_totals(status.done, _IN_REPORT, money_label="Money returned")
+    # The totals leave out the sagas that are not fully undone, whose payments may have been refunded.
+    is_exact = status.done.sagas.keys().isdisjoint({SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION})
+    return _describe_totals(
+        status.done, _IN_REPORT, money_label="Money returned" if is_exact else "Money returned, at least"
+    )
 
 
 def _describe_totals(totals: RevocationTotals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
@@ -116,6 +134,8 @@ def _describe_totals(totals: RevocationTotals, words_by_outcome: dict[str, str],
         for outcome, words in words_by_outcome.items()
         if outcome in totals.sagas
     ]
+    if unchecked := totals.steps.get(ExpectedOutcome.UNCHECKED):
+        parts.append(f"{counted(unchecked, 'step')} unchecked")
     if irreversible := totals.steps.get(ExpectedOutcome.IRREVERSIBLE):
         parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
 
@@ -132,7 +152,7 @@ async def revoke(
     by: str,
     actor: str,
     reason: str,
-    scope: Scope = DEFAULT_TENANT,
+    scope: Scope | UnsetScope = UNSET_SCOPE,
     despite_conflicts: bool = False,
 ) -> SagaReport:
     """Undo a committed saga, with the checks of a job, and wait for the result. A repeat undoes nothing twice.
@@ -143,16 +163,19 @@ async def revoke(
         by: Identifies the request, to recognize a repeated one.
         actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
         reason: The reason, for the audit log.
-        scope: The user who has to have started the saga, or the tenant that it has to belong to.
+        scope: The user who has to have started the saga, or the tenant that it has to belong to. Only a saga
+            without a principal needs none.
         despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
     Returns:
         The report of the rollback. Its ``residuals`` list what is not known to be gone.
 
     Raises:
-        NotRevocable: The saga is outside the scope, did not commit, did nothing that can be undone, or has a conflict;
-            or its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
-        CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
+        NotRevocable: The saga is outside the scope, did not commit, did nothing that can be undone, has a conflict or
+            can't be checked; or its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's
+            ``confirm_revoke``.
+        CountermandError: No worker can check the saga, or run its undos. Undos that have begun continue when one can.
+        ValueError: The saga has a principal, and there is no scope.
     """
     await check_may_revoke(client, saga_id, scope)
     # If the saga has just committed, this waits until it has written its record.
@@ -179,9 +202,17 @@ async def revoke(
     return await latest_report(client, report) if is_repeat and is_unresolved(report) else report
 
 
-async def check_may_revoke(client: Client, saga_id: str, scope: Scope) -> None:
-    """Raise ``NotRevocable`` unless a scope controls a saga. The error does not reveal whether another's exists."""
+async def check_may_revoke(client: Client, saga_id: str, scope: Scope | UnsetScope) -> None:
+    """Raise ``NotRevocable`` unless a scope controls a saga. The error does not reveal whether another's exists.
+
+    Raises:
+        ValueError: The saga has a principal, and there is no scope.
+    """
     ownership = await ownership_of_saga(client, saga_id)
+    if scope is UNSET_SCOPE:
+        if ownership is not None and not ownership.may_control(ANONYMOUS):
+            raise missing_scope(f"saga {saga_id!r} has a principal")
+        scope = TenantScope()
     if ownership is not None and ownership.may_control(scope):
         return
     if isinstance(scope, Principal):
@@ -205,33 +236,35 @@ async def _await_retried_append(client: Client, saga_id: str) -> WorkflowExecuti
 
 
 async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
-    """Raise ``NotRevocable`` if somebody has changed what one of a saga's undos would overwrite or delete."""
-    try:
-        preview = await client.execute_workflow(
-            RevocationCheck.run,
-            saga,
-            id=f"{JOB}check/{uuid.uuid4().hex[:16]}",
-            task_queue=saga.task_queue,
-            execution_timeout=_CHECK_TIMEOUT,
-        )
-    except WorkflowFailureError as error:
-        if not isinstance(error.cause, WorkflowTimeout):
-            raise
-        # No worker or provider has answered. The undos wait for them, and each stops at a conflict of its own.
-        return
-    if preview.prospect is ExpectedOutcome.CONFLICT:
+    """Raise ``NotRevocable`` if a job would leave a saga whole: it has a conflict, or can't be checked now."""
+    check = await client.start_workflow(
+        RevocationCheck.run,
+        saga,
+        id=f"{JOB}check/{uuid.uuid4().hex[:16]}",
+        task_queue=saga.task_queue,
+        execution_timeout=_CHECK_TIMEOUT,
+    )
+    preview = await result_unless_stuck(client, check, f"{saga.id} can't be checked, so nothing was undone")
+    if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
         steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
-        advice = "to undo the steps up to the conflict, and then decide it, pass --despite-conflicts"
         raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
 
 
-async def start_preview(client: Client, selection: Selection, *, actor: str, scope: Scope) -> str:
-    """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
+async def start_preview(client: Client, selection: Selection, *, actor: str, scope: Scope | UnsetScope) -> str:
+    """Start the preview of a selection, and return the id of its job. Raises as ``preview_revoke``."""
+    is_unscoped = scope is UNSET_SCOPE
+    if scope is UNSET_SCOPE:
+        scope = TenantScope(tenant=selection.tenant)
     selection = await resolved(client, selection.within(scope), scope)
-    if not selection.last:
+    under_way = None
+    if selection.last:
+        under_way = await order_under_way(client, selection)
+    else:
         await wait_for_records(client, selection)
-    elif saga_id := await order_under_way(client, selection):
-        raise unfinished(saga_id)
+    if is_unscoped:
+        await check_is_anonymous(client, selection)
+    if under_way:
+        raise unfinished(under_way)
 
     cursor = SelectionCursor()
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
@@ -244,7 +277,9 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
         raise NothingToRevoke(f"no committed saga is left to revoke ({selection})")
 
     owner = scope.user if isinstance(scope, Principal) else None
-    status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)
+    status = RevocationJobStatus(
+        id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner, is_unscoped=is_unscoped
+    )
     given = RevocationJobInput(status=status, cursor=cursor)
     # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
@@ -252,7 +287,12 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
 
 
 async def preview_revoke(
-    client: Client, selection: Selection, *, actor: str, scope: Scope, progress: ProgressCallback = lambda _: None
+    client: Client,
+    selection: Selection,
+    *,
+    actor: str,
+    scope: Scope | UnsetScope,
+    progress: ProgressCallback = lambda _: None,
 ) -> RevocationReport:
     """Show what revoking a selection of sagas would do. It changes nothing, and can be confirmed for a day.
 
@@ -266,6 +306,7 @@ async def preview_revoke(
     Raises:
         NotRevocable: No committed saga matches.
         CountermandError: No worker of the sagas' application answers.
+        ValueError: There is no scope, and a saga that matches has a principal.
     """
     job_id = await start_preview(client, selection, actor=actor, scope=scope)
     return await follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
@@ -342,10 +383,17 @@ async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
         await asyncio.sleep(_POLL_BACKOFF.longest)
 
 
-def check_may_control(job: RevocationJobStatus, scope: Scope) -> None:
-    """Raise ``NotRevocable`` for a job outside a scope, in the same words as for one that does not exist."""
+def check_may_control(job: RevocationJobStatus, scope: Scope | UnsetScope) -> None:
+    """Raise ``NotRevocable`` for a job outside a scope, in the same words as for one that does not exist.
+
+    Raises:
+        ValueError: The job needs a scope, and there is none.
+    """
     ownership = Ownership.of(Principal(user=job.owner, tenant=job.selection.tenant))
-    if not ownership.may_control(scope):
+    if scope is UNSET_SCOPE:
+        if not job.is_unscoped:
+            raise missing_scope(f"the preview {job.id} was made with one, or has a user's saga")
+    elif not ownership.may_control(scope):
         raise _no_preview(job.id)
 
 
@@ -386,12 +434,12 @@ async def follow(
 async def revocation_lines(client: Client, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
     """Read all sagas of a job in the order of their undos: from its report, or else from its preview.
 
-    A saga whose revocation had not ended when its page was stored has its current state.
+    A saga whose revocation had not ended when its page was stored has its current state, and so have its steps.
     """
     for number in range(1, status.reported_pages + 1):
         for saga in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
             may_have_changed = saga.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
-            yield await _with_state(client, saga) if may_have_changed else saga
+            yield await _with_state(client, saga) if may_have_changed else saga.after_job(saga.state, remaining=())
 
     first_unreported = status.reported_pages + 1
     for number in range(first_unreported, status.previewed_pages + 1):
@@ -403,8 +451,9 @@ async def revocation_lines(client: Client, status: RevocationJobStatus) -> Async
 
 
 async def _with_state(client: Client, saga: SagaPreview) -> SagaPreview:
-    """Return a preview with its saga's current state, if the revocation of that saga has begun."""
+    """Return a preview with the current state of its saga and its steps, if the revocation of that saga has begun."""
     state = await read_state(client, saga.id)
     if state is None or state in LASTING:
         return saga
-    return saga.model_copy(update={"state": state})
+    steps = (await read_saga(client, saga.id)).steps
+    return saga.after_job(state, remaining={step.no for step in steps if step.in_effect})

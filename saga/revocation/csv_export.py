@@ -20,7 +20,7 @@ async def csv_lines(sagas: AsyncIterable[SagaPreview]) -> AsyncGenerator[str]:
             values = "; ".join(map(str, step.values))
             is_first_row = step is saga.steps[0]
             of_saga = (saga.id, saga.user or "", saga.outcome, money if is_first_row else "")
-            yield _line((*of_saga, str(step.no), step.call, step.prospect, step.note, values))
+            yield _line((*of_saga, str(step.no), step.call, saga.outcome_of(step), step.note, values))
 
 
 def _line(cells: Sequence[str]) -> str:

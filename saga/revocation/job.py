@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
+from operator import not_
 from typing import Literal, TypeVar
 
 from pydantic import Field
@@ -116,6 +117,7 @@ class RevocationJobStatus(FrozenModel):
         selection: The sagas that were asked for.
         requester: Who has asked, as the audit log names people.
         owner: The user whose scope it was requested with; None for an operator's job.
+        is_unscoped: Whether it needs no scope: it was requested without one, and has no saga with a principal.
         phase: How far it is.
         four_eyes: Whether a chosen saga's policy requires that another person confirms.
         confirmation: The confirmation, once there is one.
@@ -129,6 +131,7 @@ class RevocationJobStatus(FrozenModel):
     selection: Selection
     requester: Actor
     owner: str | None = None
+    is_unscoped: bool = Field(default=False, exclude_if=not_)
     phase: JobPhase = JobPhase.PREVIEWING
     four_eyes: bool = False
     confirmation: JobConfirmation | None = None
@@ -167,7 +170,8 @@ class PreviewedSaga(FrozenModel):
     @property
     def changed_nothing(self) -> bool:
         """Whether the saga never had an effect. An order that staff have cancelled has had one."""
-        return self.saga.showed_no_change and self.preview.prospect is ExpectedOutcome.GONE
+        restores_something = any(step.values for step in self.preview.steps)
+        return self.saga.showed_no_change and self.preview.is_fine and not restores_something
 
     def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
@@ -297,6 +301,9 @@ class RevocationJob:
             self._set(preview=self._status.preview.plus(each.preview))
             if each.saga.four_eyes:
                 self._set(four_eyes=True)
+            if each.saga.user is not None:
+                # It may have committed since the request was checked.
+                self._set(is_unscoped=False)
 
     # The revocations.
 
@@ -388,6 +395,9 @@ def _previewed(saga: SelectedSaga, preview: SagaPreview, undo_previews: Sequence
     for source in (*saga.steps, *available):
         changes += source.changes
         uses += source.uses
+    # The later sagas that rely on this one have to be undone first.
+    for undo_preview in available:
+        changes += undo_preview.harmed
     return PreviewedSaga(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
@@ -487,7 +497,9 @@ async def revoke_chosen(saga_id: str, execution: str, why: RevocationTrigger, re
         while any(each.status in _ENDS_SOON for each in residuals) and datetime.now(UTC) < deadline:
             await asyncio.sleep(_POLL_SECONDS)
             saga = await read_saga(activity.client(), saga_id)
-            state = saga.state or state
+            # An operator may keep a conflict meanwhile. Only this state has a report read which steps are undone.
+            if state is not SagaState.NEEDS_ATTENTION:
+                state = saga.state or state
             residuals = saga.residuals
             if await _waits_for_person(saga):
                 break

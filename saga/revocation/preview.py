@@ -11,7 +11,7 @@ after it (``ours``), and now (``current``). Objects are identified by digests to
 """
 
 from collections import ChainMap, Counter
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Collection, MutableMapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -40,7 +40,8 @@ class ExpectedOutcome(StrEnum):
     Attributes:
         UNDO: It will be undone.
         UNCHECKED: Its undo will run, but its tool could not look for later changes, or not yet.
-        CONFLICT: A person, or a saga that is not undone, has changed the same thing since; or ``undoable`` says no.
+        CONFLICT: A person, or a saga that is not undone, has changed the same thing since; a later saga relies on it;
+            or ``undoable`` says no.
         IRREVERSIBLE: It stays in effect.
         UNAVAILABLE: Its tool is gone, or its provider did not respond.
         GONE: It is undone already.
@@ -65,10 +66,7 @@ _IN_WORDS = {
     ExpectedOutcome.GONE: "is undone already",
     ExpectedOutcome.NOT_FOUND: "was changed or undone since",
 }
-_FOR_CUSTOMER = _IN_WORDS | {
-    ExpectedOutcome.UNCHECKED: "will be undone",
-    ExpectedOutcome.CONFLICT: "can no longer be undone",
-}
+_FOR_CUSTOMER = _IN_WORDS | {ExpectedOutcome.CONFLICT: "can no longer be undone"}
 
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
@@ -91,6 +89,7 @@ class StepPreview(FrozenModel):
         prospect: Whether it will be undone.
         note: How it will be undone, or why not.
         values: The values that will return; in a conflict, those that differ.
+        is_undone: Whether the saga's revocation has undone it; None if that has not begun, or can't tell.
     """
 
     no: int
@@ -98,6 +97,7 @@ class StepPreview(FrozenModel):
     prospect: ExpectedOutcome
     note: Text = ""
     values: tuple[FieldDifference, ...] = ()
+    is_undone: bool | None = Field(default=None, exclude_if=lambda is_undone: is_undone is None)
 
     @property
     def may_depend_on_others(self) -> bool:
@@ -115,6 +115,11 @@ class StepPreview(FrozenModel):
         """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
         return f"{self.title}: {_FOR_CUSTOMER[self.prospect]}"
 
+    def after_undo(self, *, has_succeeded: bool) -> "StepPreview":
+        """A copy with the result of its undo. An undo that can't find its effect proves nothing."""
+        has_no_result = self.prospect in {ExpectedOutcome.IRREVERSIBLE, ExpectedOutcome.NOT_FOUND}
+        return self if has_no_result else self.model_copy(update={"is_undone": has_succeeded})
+
     def __str__(self) -> str:
         note = f" ({self.note})" if self.note else ""
         return f"{self.call} {_IN_WORDS[self.prospect]}{note}"
@@ -128,7 +133,7 @@ class SagaPreview(FrozenModel):
         user: On whose behalf it ran.
         summary: What it did.
         money: What its undos return, in minor units by currency.
-        steps: Its steps that are in effect, in the order of their undos.
+        steps: Its steps that were in effect, in the order of their undos.
         state: Its state after its revocation; None if the job has left it alone, and in a preview.
     """
 
@@ -167,6 +172,19 @@ class SagaPreview(FrozenModel):
         if expected not in _LEFT_WHOLE:
             return self.steps
         return tuple(step for step in self.steps if step.prospect is expected)
+
+    def outcome_of(self, step: StepPreview) -> str:
+        """``undone`` or ``not_undone`` if the saga was revoked, or another step keeps it whole; or else a prospect."""
+        if step.is_undone is None and step in self.deciding_steps:
+            return step.prospect
+        return "undone" if step.is_undone else "not_undone"
+
+    def after_job(self, state: SagaState | None, remaining: Collection[int]) -> "SagaPreview":
+        """A copy with the result of its revocation, if it had one. ``remaining`` has the steps that are not undone."""
+        if state is None:
+            return self
+        steps = [step.after_undo(has_succeeded=step.no not in remaining) for step in self.steps]
+        return self.model_copy(update={"state": state, "steps": tuple(steps)})
 
     def for_customer(self) -> "SagaPreview":
         """A copy without other people's values, and without the text of errors."""
@@ -244,6 +262,10 @@ class _MutableProjectedState:
         # A field that still has its call's value needs no projection, which may be that of another object with this id.
         return change.current if change.current == change.ours else self.values.get(change.id, change.current)
 
+    def harm_of(self, undo_preview: UndoPreview) -> str:
+        """Why an undo would harm a later saga that these undos leave standing; empty if it would harm none."""
+        return next((objection for mark, objection in undo_preview.harmed.items() if mark not in self.touched), "")
+
     def may_have_set(self, change: ChangedValue) -> bool:
         """Whether the value that an undo will find may be that of one of these steps, as of a bulk update."""
         if change.id in self.values:
@@ -305,21 +327,34 @@ class RevocationPredictor:
         to_restore = [change for change in undo_preview.cells if found[change.id] != change.old]
         follows_another = any(mark in undone.touched for mark in undo_preview.changes)
 
-        if changed := [change for change in to_restore if found[change.id] != change.ours]:
-            if all(undone.may_have_set(change) for change in changed):
-                return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
+        changed = [change for change in to_restore if found[change.id] != change.ours]
+        if not all(undone.may_have_set(change) for change in changed):
             return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
+        # The undo of an effect that is gone harms nobody.
+        is_gone = undo_preview.is_gone or (bool(undo_preview.cells) and not to_restore)
+        harm = "" if is_gone else undone.harm_of(undo_preview)
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
-        obstacle = "" if follows_another else undo_preview.obstacle
-        if note := undo_preview.objection or obstacle:
+        obstacle = "" if follows_another or changed else undo_preview.obstacle
+        if note := harm or undo_preview.objection or obstacle:
             return _preview(step, ExpectedOutcome.CONFLICT, note=note)
+        if changed:
+            return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
         return _predict_without_conflict(
-            step, undo_preview, [change.shown for change in to_restore], follows_another=follows_another
+            step,
+            undo_preview,
+            [change.shown for change in to_restore],
+            is_gone=is_gone,
+            follows_another=follows_another,
         )
 
 
 def _predict_without_conflict(
-    step: SelectedStep, undo_preview: UndoPreview, to_restore: Sequence[FieldDifference], *, follows_another: bool
+    step: SelectedStep,
+    undo_preview: UndoPreview,
+    to_restore: Sequence[FieldDifference],
+    *,
+    is_gone: bool,
+    follows_another: bool,
 ) -> StepPreview:
     """Predict the undo of a step for which no conflict is known: it is unchecked, unnecessary, or will succeed.
 
@@ -327,12 +362,11 @@ def _predict_without_conflict(
         step: The step.
         undo_preview: What the step's tool sees now.
         to_restore: The values that the undo will change.
+        is_gone: Whether its probe no longer finds the effect, or each field has its old value already.
         follows_another: Whether another undo runs first, and affects an object that this one changes.
     """
     if not undo_preview.has_looked:
         return _preview(step, ExpectedOutcome.UNCHECKED, note=_NO_PREVIEW, values=to_restore)
-    # Its probe no longer finds the effect, as after an undo by hand, or each field has its old value already.
-    is_gone = undo_preview.is_gone or (bool(undo_preview.cells) and not to_restore)
     # The projection knows what other undos leave in fields. It can't predict anything else that a tool looks at, nor an
     # effect that they bring back: the undo of a deletion creates the object that an older call has created.
     is_predictable = bool(undo_preview.cells) and not undo_preview.obstacle and not is_gone

@@ -14,7 +14,7 @@ from temporalio.client import Client
 from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.access import Scope, TenantScope
+from countermand.saga.model.access import Scope, TenantScope, missing_scope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
@@ -177,6 +177,14 @@ def unfinished(saga_id: str) -> NotRevocable:
         f"the order {saga_id} is still under way or needs attention, so nothing was undone: "
         "wait for it, or name the order to undo"
     )
+
+
+async def check_is_anonymous(client: Client, selection: Selection) -> None:
+    """Raise ``ValueError`` if a selection needs a scope. Leaving sagas out instead would make another the ``last``."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    if selection.scope != TenantScope() or await records_of(client).has_saga_of_user(selection.scope, selection):
+        raise missing_scope(f"the selection ({selection}) reaches sagas that have a principal")
 
 
 async def resolved(client: Client, selection: Selection, scope: Scope) -> Selection:

@@ -27,7 +27,7 @@ from temporalio import activity
 
 from countermand.saga.client.caller_threads import CallerThread, thread_of_call
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
@@ -163,7 +163,8 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
     """Return a copy of a tool whose functions all run in the context of the original call."""
     tracking = tool.tracking
     if tracking is not None:
-        tracking = SnapshotReaders(
+        tracking = replace(
+            tracking,
             before=_in_call_context(tracking.before),
             after=_in_call_context(tracking.after),
             write_stale=_optional_in_call_context(tracking.write_stale),

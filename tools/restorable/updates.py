@@ -79,6 +79,7 @@ def with_restore(
         tracking=SnapshotReaders(
             before=restorer.before,
             after=restorer.after,
+            intended=restorer.intended,
             write_stale=restorer.write_stale if options.get("version") else None,
         ),
     )
@@ -105,7 +106,7 @@ class _UpdateRestorer:
         if not step.locks:
             raise ToolRefused(UNNAMED_OBJECT)
         # A mistake in ``sets`` should show before the effect.
-        await self._intended(step, args)
+        await self.intended(step, args)
         observed = await self._reader.read(call_of(args, step))
         if observed.fields is None:
             if self._delete is None:
@@ -130,7 +131,7 @@ class _UpdateRestorer:
         if was_created_or_deleted:
             return ObjectSnapshot(before=before, after=after, has_after=True)
 
-        intended = await self._intended(step, args)
+        intended = await self.intended(step, args)
         changed = differing_fields(before, after)
         # If ``sets`` names a field that ``read`` does not show, the call may have changed it under another name.
         unseen = _unseen_fields(intended, after)
@@ -186,7 +187,7 @@ class _UpdateRestorer:
         """
         if current is None:
             return ProbeAnswer.LANDED if await self._deletes(call_of(args, step)) else ProbeAnswer.UNKNOWN
-        intended = await self._intended(step, args)
+        intended = await self.intended(step, args)
         to_change = differing_fields(pick(before, intended), intended)
         missing = differing_fields(pick(current, intended), intended)
         if not to_change:
@@ -278,7 +279,7 @@ class _UpdateRestorer:
         observed = await self._reader.read(call_of(args, step))
         return observed.fields
 
-    async def _intended(self, step: StepContext, args: BaseModel) -> JsonObject:
+    async def intended(self, step: StepContext, args: BaseModel) -> JsonObject:
         """The values that a call is to set; empty if its tool does not say."""
         intended = self._sets and await self._sets(call_of(args, step))
         return {} if intended is None else as_fields(intended)
@@ -291,7 +292,7 @@ class _UpdateRestorer:
             if step.snapshot.before is None and not await self._deletes(call_of(args, step)):
                 advice = "read must find it by call.args; if the call generates its id, declare it compensable"
                 raise ToolRefused(for_developer("the new object can't be found", advice))
-        elif unseen := _unseen_fields(await self._intended(step, args), current):
+        elif unseen := _unseen_fields(await self.intended(step, args), current):
             advice = "let read return every field that sets= names"
             raise ToolRefused(for_developer(f"the old value of {', '.join(unseen)} is not known", advice))
 
@@ -310,7 +311,7 @@ class _UpdateRestorer:
             # Nothing shows whether the call or a person has deleted the object, if there was one.
             return _ObjectChange(old=before, ours=None)
 
-        intended = await self._intended(step, args)
+        intended = await self.intended(step, args)
         if before is None:
             # The object is new. It counts as the call's only as far as it has the values that the call was to set.
             return _ObjectChange(old=None, ours=intended)

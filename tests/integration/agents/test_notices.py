@@ -10,7 +10,16 @@ from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, CustomerNotice, Principal, SagaRolledBack, ToolRefused, compensable, read_only
+from countermand import (
+    Countermand,
+    CustomerNotice,
+    Principal,
+    SagaRolledBack,
+    TenantScope,
+    ToolRefused,
+    compensable,
+    read_only,
+)
 from tests.support.own_graphs import GO, THREAD, Desk, asks, says
 
 
@@ -108,7 +117,7 @@ def test_so_it_does_for_a_served_turn_and_a_revocation(sagas: Countermand, desk:
     with Countermand(desk.book, settings=sagas.settings, name=uuid.uuid4().hex) as own:
         served = own.serve(own.wrap(create_agent(model, [desk.book]), notice=write), name="desk")
         chat = own.chat(served, principal=Principal(user="ada"))
-        own.revoke(chat.say("a seat").saga.id, by="grace", reason="fraud")
+        own.revoke(chat.say("a seat").saga.id, by="grace", reason="fraud", scope=TenantScope())
 
         assert (chat.say("a room and a car").text, desk.booked) == ("ada, storniert: room", [])
     assert written == [("revoked", "ada, storniert: seat"), ("failed", "ada, storniert: room")]

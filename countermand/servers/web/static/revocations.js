@@ -14,6 +14,8 @@ const PROSPECTS = {
   unavailable: ["Can't be undone now", "bad", "alert"],
   gone: ["Undone already", "calm", "check"],
   not_found: ["Changed or undone since", "bad", "alert"],
+  undone: ["Undone", "undo", "back"],
+  not_undone: ["Not undone", "bad", "alert"],
 };
 
 const HEADINGS = {
@@ -78,8 +80,7 @@ export const revocation = {
       found.confirmation && progress(total(found.done), all),
       h("div", { role: "status", "data-key": "totals" }, figures(found)),
       controls(job, found),
-      section("Left as they are", found.problems),
-      section(found.confirmation ? "Undone" : "In the order of their undos", found.others),
+      sections(found),
       listed > 0 &&
         h(
           "p",
@@ -110,7 +111,9 @@ function label(outcome) {
 function figures({ confirmation, preview, done, amounts }) {
   const numbers = Object.entries((confirmation ? done : preview).sagas);
   const rows = numbers.map(([outcome, number]) => [label(outcome)[0], number.toLocaleString("en")]);
-  if (amounts.length) rows.push([confirmation ? "Money returned" : "Money to return", amounts.join(", ")]);
+  // The amounts leave out the orders that are not fully undone, whose payments may have been refunded.
+  const returned = done.sagas.compensating || done.sagas.needs_attention ? "Money returned, at least" : "Money returned";
+  if (amounts.length) rows.push([confirmation ? returned : "Money to return", amounts.join(", ")]);
   return h(
     "dl",
     { class: "figures" },
@@ -142,6 +145,17 @@ function controls(job, { phase, preview, four_eyes: fourEyes }) {
   ];
 }
 
+/** An order has a `state` once its revocation has begun. A job that was stopped has not reached all of them. */
+function sections({ confirmation, problems, others }) {
+  const isAhead = (saga) => !confirmation || saga.outcome === "undo";
+  return [
+    section("Not fully undone", problems.filter((saga) => saga.state)),
+    section("Left as they are", problems.filter((saga) => !saga.state)),
+    section("Undone", others.filter((saga) => !isAhead(saga))),
+    section(confirmation ? "Not undone yet" : "In the order of their undos", others.filter(isAhead)),
+  ];
+}
+
 function section(heading, sagas) {
   return sagas.length > 0 && [h("h2", null, heading), h("div", { class: "cards" }, sagas.map(card))];
 }
@@ -153,9 +167,8 @@ function badgeOf(outcome) {
 
 function card(saga) {
   const isLeft = ["conflict", "unavailable"].includes(saga.outcome);
-  const steps = saga.steps.filter(({ prospect }) =>
-    saga.state ? prospect === "irreversible" : !isLeft || prospect === saga.outcome,
-  );
+  const hasEnded = saga.state?.endsWith("compensated");
+  const steps = saga.steps.filter((step) => (hasEnded ? !step.is_undone : !isLeft || step.prospect === saga.outcome));
   return h(
     "article",
     { class: "card prospects", "data-key": saga.id },
@@ -164,8 +177,9 @@ function card(saga) {
   );
 }
 
-function stepLine({ call, prospect, note, values }, outcome) {
-  const shownProspect = prospect === "unchecked" && !may("inspect") ? "undo" : prospect;
+function stepLine({ call, prospect, note, values, is_undone: isUndone }, outcome) {
+  const isForecast = isUndone === undefined;
+  const shown = isForecast ? prospect : isUndone ? "undone" : "not_undone";
   const json = (value) => JSON.stringify(value ?? null);
   const change = ({ name, old, ours, current }) =>
     prospect === "conflict"
@@ -176,9 +190,9 @@ function stepLine({ call, prospect, note, values }, outcome) {
     null,
     h("strong", null, title(call.split("(")[0])),
     " ",
-    shownProspect !== outcome && badgeOf(shownProspect),
+    shown !== outcome && badgeOf(shown),
     may("inspect") && [
-      note && h("small", null, note),
+      isForecast && note && h("small", null, note),
       values.length ? values.map((value) => h("code", null, change(value))) : h("code", null, call),
     ],
   );

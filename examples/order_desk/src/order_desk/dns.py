@@ -48,6 +48,8 @@ class DomainRoute(FrozenModel):
     hostname: HostName
     addresses: tuple[str, ...]
     version: int
+    # By this id, a revocation of the order that wrote that record sees that this order has taken its host name.
+    replaced_record_id: Identifier | None = Field(default=None, exclude_if=lambda record_id: record_id is None)
 
 
 async def unregister_domain_route(call: Call) -> UndoResult:
@@ -110,5 +112,9 @@ async def register_domain_route(
 def _route(written: wire.Registered) -> DomainRoute:
     record = written.record
     return DomainRoute(
-        record_id=record.id, hostname=record.name, addresses=tuple(record.values), version=record.version
+        record_id=record.id,
+        hostname=record.name,
+        addresses=tuple(record.values),
+        version=record.version,
+        replaced_record_id=written.previous.id if written.previous else None,
     )

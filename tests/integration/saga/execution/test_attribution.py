@@ -28,6 +28,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     StepContext,
+    TenantScope,
     ToolRefused,
     compensable,
     irreversible,
@@ -343,11 +344,14 @@ async def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Coun
 def test_additions_to_a_cart_are_revoked_in_any_order(sagas: Countermand) -> None:
     items: set[str] = set()
     cart = uuid.uuid4().hex
-    add_one = cart_of(items, "none")
+    add_one = cart_of(items, "none", undo_by="id")
 
     with Countermand(add_one, name=cart, settings=sagas.settings) as own:
         first, second, third = (run(own, add_one, cart) for _ in range(3))
-        states = [own.revoke(report.id, by="ada", reason="not needed").state for report in (first, third, second)]
+        states = [
+            own.revoke(report.id, by="ada", reason="not needed", scope=TenantScope()).state
+            for report in (first, third, second)
+        ]
 
     assert (states, items) == (["compensated"] * 3, set())
 

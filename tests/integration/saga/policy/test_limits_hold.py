@@ -365,7 +365,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
     report = graph.invoke(None, THREAD).report
 
     with pytest.raises(CountermandError, match="was completed after it had stopped"):
-        sagas.revoke(report.id, by="ada", reason="cancelled")
+        sagas.revoke(report.id, by="ada", reason="cancelled", despite_conflicts=True)
     assert desk.booked == ["delivery of order 0", "order 0"]
 
 

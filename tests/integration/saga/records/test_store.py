@@ -28,7 +28,7 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.encryption import envelope_of
-from countermand.saga.records.search import SagaQuery, contents_of
+from countermand.saga.records.search import SagaQuery, contents_of, effect_terms, term
 from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.saga.storage.database import writing
 from countermand.saga.storage.rekeying import EncryptedColumns
@@ -67,6 +67,24 @@ async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Sag
         entry = RevokeEntry(seq=1, time=datetime.now(UTC), actor="user")
         log.append(saga.id, [entry], await prepare(client, saga))
     return SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=180))
+
+
+@pytest.mark.parametrize("is_indexed", [True, False], ids=["indexed", "as 0.6 wrote them"])
+async def test_later_sagas_are_found_by_their_locks(client: Client, log: AuditLog, *, is_indexed: bool) -> None:
+    sagas: dict[str, ClosedSaga] = {}
+    for name, lock, days_ago in (("earlier", "a", 3), ("revoked", "a", 2), ("later", "a", 1), ("other", "b", 1)):
+        saga = booking(name, days_ago=days_ago)
+        step = saga.steps[0].model_copy(update={"call": saga.first_call.model_copy(update={"locks": (lock,)})})
+        sagas[name] = saga.model_copy(update={"steps": (step,)})
+        write = await prepare(client, sagas[name])
+        entry = RevokeEntry(seq=1, time=NOW, actor="user")
+        log.append(name, [entry], write if is_indexed else write._replace(terms=frozenset({term("id", name)})))
+    records = await records_with(client, log)
+
+    revoked = sagas["revoked"]
+    found = await records.ended_after(client, revoked, effect_terms(revoked.steps[0], "q"), ())
+
+    assert [saga_id for saga_id, _ in found] == ["later"]
 
 
 def test_a_summary_shows_the_ids_of_a_call_that_has_nothing_else() -> None:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from countermand import Countermand, Principal, SagaReport, SagaState, Selection
+from countermand import Countermand, Principal, SagaReport, SagaState, Selection, TenantScope
 from countermand.operations import NotRevocable, ResidualAction, ResidualDecision, decide
 from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.revocation.client import RevocationReport
@@ -36,14 +36,16 @@ class Application:
     def preview(self, selection: Selection) -> RevocationReport | None:
         """None if the selection has no saga."""
         try:
-            return self._sagas.preview_revoke(selection, by="operator")
+            return self._sagas.preview_revoke(selection, by="operator", scope=TenantScope(tenant=selection.tenant))
         except NotRevocable:
             return None
 
-    def confirm(self, job_id: str, fault: Fault | None) -> RevocationReport:
+    def confirm(self, job_id: str, tenant: str, fault: Fault | None) -> RevocationReport:
         self._tools.fault = fault
         try:
-            return self._sagas.confirm_revoke(job_id, by="operator", reason="a bad prompt")
+            return self._sagas.confirm_revoke(
+                job_id, by="operator", reason="a bad prompt", scope=TenantScope(tenant=tenant)
+            )
         finally:
             self._tools.fault = None
 

@@ -198,7 +198,7 @@ class RevocationMachine(RuleBasedStateMachine):
         self._check_twin(without=())
         assert not selection.last or len(result.sagas) <= 1, "a chat shows only one saga, and confirms the whole job"
         if result.to_undo:
-            result = self._application.confirm(result.id, fault)
+            result = self._application.confirm(result.id, selection.tenant, fault)
         note(f"{selection}: {[(line.id, line.outcome, [*map(str, line.steps)]) for line in result.sagas]}")
 
         for line in result.sagas:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from countermand import Countermand, Principal, SagaReport, SagaRolledBack, Selection
+from countermand import Countermand, Principal, SagaReport, SagaRolledBack, Selection, TenantScope
 from countermand.operations import settled
 from tests.integration.saga.revocation.shop import Order, Shop
 
@@ -97,11 +97,11 @@ class OrderMachine(RuleBasedStateMachine):
         saga_id = self._picked(pick)
         selected = {*self._committed} if takes_all else {saga_id}
         selection = Selection(user=self._principal.user) if takes_all else Selection(id=saga_id)
-        result = self._sagas.preview_revoke(selection, by="operator")
+        result = self._sagas.preview_revoke(selection, by="operator", scope=TenantScope())
         self._advance(self._committed[saga_id].number, stages)
         self._shop.failing_reads = failing_reads
         if result.to_undo:
-            result = self._sagas.confirm_revoke(result.id, by="operator", reason="a bad prompt")
+            result = self._sagas.confirm_revoke(result.id, by="operator", reason="a bad prompt", scope=TenantScope())
 
         assert {line.id for line in result.sagas} == selected
         for line in result.sagas:
@@ -115,7 +115,9 @@ class OrderMachine(RuleBasedStateMachine):
         """No preview protects the order, as if it had shipped just after the last one."""
         saga_id = self._picked(pick)
         self._shop.failing_reads = failing_reads
-        report = self._sagas.revoke(saga_id, by="operator", reason="a bad prompt", despite_conflicts=True)
+        report = self._sagas.revoke(
+            saga_id, by="operator", reason="a bad prompt", scope=TenantScope(), despite_conflicts=True
+        )
         self._expect_undo(self._committed.pop(saga_id), report.state, if_shipped="needs_attention")
 
     @invariant()

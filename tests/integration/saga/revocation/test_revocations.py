@@ -63,10 +63,10 @@ class Team:
         return self.commit(lambda: self.edit(number, title=title))
 
     def preview(self, **filters: Any) -> RevocationReport:
-        return self.sagas.preview_revoke(Selection(user=self.user, **filters), by="ada")
+        return self.sagas.preview_revoke(Selection(user=self.user, **filters), by="ada", scope=TenantScope())
 
     def confirm(self, preview: RevocationReport, by: str = "ada") -> RevocationReport:
-        return self.sagas.confirm_revoke(preview.id, by=by, reason="a bad prompt")
+        return self.sagas.confirm_revoke(preview.id, by=by, reason="a bad prompt", scope=TenantScope())
 
     @property
     def titles(self) -> list[str]:
@@ -191,10 +191,10 @@ def test_a_saga_that_is_named_by_its_id_is_checked_for_conflicts_too(team: Team)
     team.tracker.update(1, {"title": "theirs"})
 
     with pytest.raises(NotRevocable, match="conflicts with a later change") as refused:
-        team.sagas.revoke(saga, by="ada", reason="a bad prompt")
+        team.sagas.revoke(saga, by="ada", reason="a bad prompt", scope=TenantScope())
     assert ("theirs" not in str(refused.value), team.desk.booked) == (True, ["seat"])
 
-    report = team.sagas.revoke(saga, by="ada", reason="a bad prompt", despite_conflicts=True)
+    report = team.sagas.revoke(saga, by="ada", reason="a bad prompt", scope=TenantScope(), despite_conflicts=True)
     assert (report.state, team.titles[0], team.desk.booked) == ("needs_attention", "theirs", [])
 
 
@@ -247,7 +247,7 @@ def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Counter
             raise ToolRefused("it can't be released")
         seats.remove(call.args["seat"])
 
-    @compensable(undo=release, locks="plane")
+    @compensable(undo=release, undo_by="id", locks="plane")
     def book_seat(seat: str) -> None:
         """Book a seat."""
         seats.append(seat)
@@ -285,9 +285,9 @@ def test_objects_of_two_kinds_with_one_lock_are_not_confused(team: Team) -> None
 def test_a_selection_cannot_begin_after_somebody_elses_saga(team: Team) -> None:
     saga = team.retitle(1, "bad")
 
-    for selection in (Selection(tenant="other", after=saga), Selection(user="mallory", after=saga)):
+    for scope in (TenantScope(tenant="other"), Principal(user="mallory")):
         with pytest.raises(NotRevocable, match="does not exist"):
-            team.sagas.preview_revoke(selection, by="mallory")
+            team.sagas.preview_revoke(Selection(after=saga), by="mallory", scope=scope)
 
 
 def test_a_saga_that_was_not_chosen_is_a_conflict(team: Team) -> None:
@@ -406,7 +406,7 @@ def test_turns_of_a_thread_are_chosen_and_the_thread_learns_of_it(team: Team) ->
     assert team.desk.booked == ["room", "seat", "table"]
     assert any("Undone: book (taxi)" in message.text for message in say("ours")["messages"])
     with pytest.raises(NotRevocable, match="no committed saga"):
-        team.sagas.preview_revoke(Selection(thread="ours", user="mallory"), by="mallory")
+        team.sagas.preview_revoke(Selection(thread="ours"), by="mallory", scope=Principal(user="mallory"))
 
 
 def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team) -> None:
@@ -414,7 +414,7 @@ def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team)
     preview = team.preview()
 
     with pytest.raises(NotRevocable, match="another person"):
-        team.sagas.revoke(saga, by="grace", reason="alone", despite_conflicts=True)
+        team.sagas.revoke(saga, by="grace", reason="alone", scope=TenantScope(), despite_conflicts=True)
     with pytest.raises(NotRevocable, match="another person"):
         team.confirm(preview)
     with pytest.raises(NotRevocable, match="another person"):
@@ -437,7 +437,7 @@ async def test_a_saga_is_not_revoked_before_its_record_can_show_its_policy(own: 
         saga = await asyncio.to_thread(team.commit, partial(team.desk.book, "seat"), policy=Policy(four_eyes=True))
         await client.get_workflow_handle(saga).result()
         with pytest.raises(NotRevocable, match="can't be checked yet"):
-            await own.arevoke(saga, by="grace", reason="alone")
+            await own.arevoke(saga, by="grace", reason="alone", scope=TenantScope())
 
     assert team.desk.booked == ["seat"]
 

@@ -424,7 +424,9 @@ async def test_a_users_last_order_is_not_an_operators_fee(agency: Agency) -> Non
     own = await run(agency, user="cleo")
     await line(agency, user="cleo")
 
-    found = await agency.sagas.apreview_revoke(Selection(tenant="acme", user="cleo", last=True), by="cleo")
+    found = await agency.sagas.apreview_revoke(
+        Selection(last=True), by="cleo", scope=Principal(user="cleo", tenant="acme")
+    )
 
     assert [saga.id for saga in found.sagas] == [own.saga]
 

@@ -1,0 +1,168 @@
+"""Finds the later sagas that the revocation of a step would harm.
+
+A saga releases its locks when it commits, and later sagas build on what it has done. No look at the provider shows
+that: the plan is "pro" whether one saga has set it, or two. So the records are compared. A later step relies on an
+earlier one in these cases::
+
+    the earlier step                        the later step
+    has a result under ``once_per``         has reused that result
+    has returned a new id                   has that id as an argument, or returns it under another name
+    is undone by values, and has a lock     has the same lock; if both are restorable, it sets one of the same fields
+    is undone by values, and has no lock    is an equal call with an equal result, so no undo can tell them apart
+
+An undo by an id or a key hits only its own effect. Its locks don't matter, so orders may share the lock of their stock.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from operator import itemgetter
+
+from pydantic import JsonValue
+from temporalio import activity
+from temporalio.client import Client
+
+from countermand.saga.execution.results import recorded_args
+from countermand.saga.history.runs import ClosedSaga, all_steps, read_closed
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.changed_values import MOST_HARMED, saga_mark
+from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.lock_names import declared_locks
+from countermand.saga.model.reports import LASTING, SagaState
+from countermand.saga.model.serialization import kind_of, leaves_in
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import EffectKind
+from countermand.saga.records.search import effect_terms, ids_in, lock_terms, term
+
+
+async def harmed_sagas(tool: ToolSpec, saga: ClosedSaga, step: RecordedStep) -> dict[str, str]:
+    """Find the first few later sagas that rely on a step, and return their objections by their ``saga_mark``."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    client = activity.client()
+    records = records_of(client)
+    effect = _Effect(tool, step, saga.task_queue)
+    if await records.is_locked_by_open_saga(client, effect.locks):
+        return {"open": "a later saga, which has not ended yet, holds its lock"}
+
+    harmed: dict[str, str] = {}
+    for saga_id, execution in await records.ended_after(client, saga, effect.terms, effect.id_terms):
+        later = await read_closed(client, saga_id, execution)
+        if later and (user := await effect.user_in(later)):
+            harmed[saga_mark(user.call)] = _objection(user, step)
+        if len(harmed) == MOST_HARMED:
+            break
+    return harmed
+
+
+def _objection(later: RecordedStep, revoked: RecordedStep) -> str:
+    """Say why a step must stay. Only operators read which saga is the reason, and only those of its tenant."""
+    which = f"{later.tool} of {later.call.saga_id}" if _share_tenant(later, revoked) else "a saga of another tenant"
+    return for_developer("a later saga relies on it", f"{which} has used its lock, object or result: revoke that too")
+
+
+def _share_tenant(first: RecordedStep, second: RecordedStep) -> bool:
+    return first.call.principal.tenant == second.call.principal.tenant
+
+
+class _Effect:
+    """What the undo of a step takes away.
+
+    Attributes:
+        locks: The locks under which the undo may hit the effect of another call, or a result that it has reused.
+        terms: The ``effect_terms`` of such calls.
+        id_terms: The search terms of the ids that the step has made.
+    """
+
+    def __init__(self, tool: ToolSpec, step: RecordedStep, task_queue: str) -> None:
+        self._step = step
+        self.locks = set(step.call.locks)
+        self.terms = effect_terms(step, task_queue)
+        self._kinds = {path.rpartition(".")[2]: kind for path, kind in tool.result_ids.items()}
+        if tool.undo_names_effect:
+            self.locks.difference_update(declared_locks(step.call.locks))
+            self.terms = lock_terms(self.locks)
+        # The locks of an update name its object, whose id is not new.
+        self._ids = {} if tool.is_restorable else self._new_ids(tool)
+        self.id_terms = {term("id", value) for value in self._ids}
+
+    def _new_ids(self, tool: ToolSpec) -> dict[str, str | None]:
+        """The ids that the step has returned, and was not given: the declared ones, or else all that look like ids."""
+        # A result that is no object is recorded in the field "result". If it is no id, no call names it as one.
+        returned = _ids_in(self._step.result, {"result": "", **self._kinds})
+        given = _ids_in(self._step.args, tool.argument_ids)
+        # An id may also be given as a text under another name. A number may equal a quantity by chance.
+        arguments = [*map(itemgetter(1), leaves_in(self._step.args))]
+        kinds = {*self._kinds.values()} or {*returned.values()}
+        return {id_: kind for id_, kind in returned.items() - given.items() if kind in kinds and id_ not in arguments}
+
+    async def user_in(self, saga: ClosedSaga) -> RecordedStep | None:
+        """The first step of a later saga that relies on this effect."""
+        steps = await _standing_steps(activity.client(), saga)
+        # If an order is sent twice, the second saga only repeats the first. Both are the same order.
+        if steps:
+            steps = [*steps, *saga.repeated]
+        for step in steps:
+            shares_object = not self.terms.isdisjoint(effect_terms(step, saga.task_queue))
+            if self._is_named_by(step) or (shares_object and await _share_a_field(self._step, step)):
+                return step
+        return None
+
+    def _is_named_by(self, later: RecordedStep) -> bool:
+        """Whether a step was given one of the new ids, or its result refers to one, as by ``replaced_record_id``."""
+        tool = served_tools().find(later.tool)
+        given = _ids_in(later.args, tool.argument_ids if tool else {})
+        # Two orders that both return a ``warehouse_id`` have not made that warehouse.
+        returned = dict(_ids_in(later.result, self._kinds).items() - self._ids.items())
+        for id_ in self._ids.keys() & (given | returned):
+            # Order 7 is not customer 7. But ``pi_7`` is one object, whatever its fields are called.
+            has_same_kind = id_ in given and len({self._ids[id_], given[id_]} - {None}) <= 1
+            if has_same_kind or not id_.isdecimal():
+                return _share_tenant(later, self._step)
+        return False
+
+
+def _ids_in(value: JsonValue, kinds: Mapping[str, str]) -> dict[str, str | None]:
+    """The ids that a search would find in a value, each with its declared kind, or else that of its field's name."""
+    return {
+        id_: kinds.get(field) or kind_of(field)
+        for field, leaf in leaves_in(value)
+        for id_ in ids_in({field: leaf}, set(kinds))
+    }
+
+
+async def _standing_steps(client: Client, saga: ClosedSaga) -> Sequence[RecordedStep]:
+    """The steps of a later saga that a revocation could harm."""
+    steps = saga.steps
+    if saga.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
+        # Its undos go on, so its record may be behind.
+        steps = await all_steps(client, saga.id, saga.first_call.execution)
+    # The receipt that a revoked saga has mailed must not keep older sagas from being revoked.
+    return [step for step in steps if step.in_effect and (saga.state in LASTING or _has_undo(step))]
+
+
+def _has_undo(step: RecordedStep) -> bool:
+    tool = served_tools().find(step.tool)
+    return tool is None or tool.effect is EffectKind.COMPENSABLE
+
+
+async def _share_a_field(step: RecordedStep, later: RecordedStep) -> bool:
+    """Whether the undo of a step may change what a later step has set in the same object."""
+    changed = _changed_fields(step)
+    changed_later = _changed_fields(later)
+    # The later step's tool may be gone, and its ``sets`` may fail outside the context of its call.
+    with suppress(Exception):
+        tool = served_tools().named(later.tool)
+        if changed and changed_later is not None and tool.tracking:
+            # A snapshot lacks the fields that had their value already.
+            intended = await tool.tracking.intended(later.call, recorded_args(tool, later.args))
+            return not changed.isdisjoint({*changed_later, *intended, *dict(leaves_in(intended))})
+    return changed != set()
+
+
+def _changed_fields(step: RecordedStep) -> set[str] | None:
+    """The names of the innermost fields that an update has changed. None for any other step."""
+    snapshot = step.snapshot
+    if snapshot is None or None in (snapshot.before, snapshot.after):
+        return None
+    return set(dict(set(leaves_in(snapshot.before)) ^ set(leaves_in(snapshot.after))))

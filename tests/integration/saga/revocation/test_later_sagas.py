@@ -1,0 +1,346 @@
+"""A revocation harms no later saga, and is not refused for one that it can't harm."""
+
+import asyncio
+import uuid
+from collections import Counter
+from collections.abc import Generator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command, interrupt
+
+from countermand import (
+    Call,
+    Countermand,
+    Principal,
+    Selection,
+    TenantScope,
+    ToolRefused,
+    compensable,
+    irreversible,
+    restorable,
+)
+from countermand.agents import revoke_transaction
+from countermand.agents.chat.client import ChatClient
+from countermand.cli.commands.chat.repl import ChatTerminal
+from countermand.operations import NotRevocable
+from countermand.saga.revocation.client import RevocationReport
+from tests.support.own_graphs import Obedient, chain, simulated_settings
+
+ADA = Principal(user="ada")
+OPERATOR = TenantScope()
+
+
+@dataclass
+class Provider:
+    """All that the shop's tools change."""
+
+    account: dict[str, Any] = field(default_factory=lambda: {"plan": "free", "seats": 1})
+    cart: list[str] = field(default_factory=list)
+    subscriptions: set[str] = field(default_factory=set)
+    orders: dict[int, str] = field(default_factory=dict)
+    paid: Counter[str] = field(default_factory=Counter)
+    extras: set[str] = field(default_factory=set)
+
+
+class Shop:
+    """An application with a tool for each way in which a saga can rely on an earlier one."""
+
+    def __init__(self, sagas: Countermand) -> None:  # noqa: C901 - it declares tools
+        self.sagas = sagas
+        self.provider = provider = Provider()
+        self.refuses_undos_of: set[str] = set()
+        # Sagas of other tests may still hold their locks.
+        name = uuid.uuid4().hex
+        account: Any = {
+            "read": lambda _: dict(provider.account),
+            "write": lambda call: provider.account.update(call.value),
+            "locks": name,
+        }
+
+        @restorable(**account, sets=lambda call: {"plan": call.args["plan"]})
+        def set_plan(plan: str) -> None:
+            """Change the plan."""
+            provider.account["plan"] = plan
+
+        @restorable(**account, sets=lambda call: {"seats": call.args["seats"]})
+        def set_seats(seats: int) -> None:
+            """Change the number of seats."""
+            provider.account["seats"] = seats
+
+        @restorable(**account, sets=lambda _: {"plan": "pro", "seats": 10})
+        def upgrade() -> None:
+            """Buy the plan for teams."""
+            provider.account.update(plan="pro", seats=10)
+
+        def remove(call: Call) -> None:
+            if call.args["what"] in self.refuses_undos_of:
+                raise ToolRefused("it is being packed")
+            provider.cart.remove(call.args["what"])
+
+        @compensable(undo=remove, locks=f"{name}:{{principal.user}}")
+        def add(what: str) -> None:
+            """Put something into the cart."""
+            provider.cart.append(what)
+
+        @compensable(undo=lambda call: provider.subscriptions.discard(call.args["what"]))
+        def subscribe(what: str) -> None:
+            """Subscribe to a newsletter."""
+            provider.subscriptions.add(what)
+
+        def cancel(call: Call) -> None:
+            provider.orders[call.result["order_id"]] = "cancelled"
+
+        @compensable(undo=cancel, undo_by="id", locks=f"{name}:stock")
+        def order() -> dict[str, Any]:
+            """Order from the stock that all customers share."""
+            provider.orders[len(provider.orders) + 1] = "placed"
+            return {"order_id": len(provider.orders), "warehouse_id": "north"}
+
+        @compensable(undo=lambda _: provider.extras.clear())
+        def wrap_order(order_id: int) -> None:
+            """Have an order wrapped."""
+            provider.extras.add(f"wrapping of {order_id}")
+
+        @compensable(undo=lambda _: provider.extras.clear())
+        def greet(customer_id: int) -> None:
+            """Greet a customer."""
+            provider.extras.add(f"greeting for {customer_id}")
+
+        @compensable(
+            undo=lambda call: provider.paid.subtract([call.args["what"]]), undo_by="id", once_per="{args.what}"
+        )
+        def pay(what: str) -> None:
+            """Pay an invoice."""
+            provider.paid[what] += 1
+
+        @irreversible(approval="never")
+        def mail_receipt() -> None:
+            """Mail a receipt."""
+
+        tools = (set_plan, set_seats, upgrade, add, subscribe, order, wrap_order, greet, pay, mail_receipt)
+        self.tools = {tool.name: tool for tool in tools}
+        sagas.add(*tools)
+
+    def commit(self, calls: str, principal: Principal = ADA) -> str:
+        """Commit a saga of calls such as ``add:lamp order``."""
+        with self.sagas.transaction(principal=principal) as saga:
+            for call in calls.split():
+                tool, *args = call.split(":")
+                self.tools[tool](*(int(arg) if arg.isdecimal() else arg for arg in args))
+        return saga.id
+
+    def preview(self, **filters: Any) -> RevocationReport:
+        return self.sagas.preview_revoke(Selection(**filters), by="grace", scope=OPERATOR)
+
+    def confirm(self, preview: RevocationReport) -> RevocationReport:
+        return self.sagas.confirm_revoke(preview.id, by="grace", reason="a mistake", scope=OPERATOR)
+
+    def revoke(self, saga_id: str, **options: Any) -> str:
+        return self.sagas.revoke(saga_id, by="grace", reason="a mistake", scope=OPERATOR, **options).state
+
+    def state(self) -> str:
+        return repr(self.provider)
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Generator[Shop]:
+    with Countermand(settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as sagas:
+        yield Shop(sagas)
+
+
+def outcomes(found: RevocationReport) -> list[str]:
+    return [saga.outcome for saga in found.sagas]
+
+
+RELIANCES = pytest.mark.parametrize(
+    ("older", "later"),
+    [
+        pytest.param("set_plan:pro", "set_plan:pro", id="the same value"),
+        pytest.param("set_plan:pro", "upgrade", id="the same value among others"),
+        pytest.param("add:lamp", "add:lamp", id="the same lock"),
+        pytest.param("subscribe:news", "subscribe:news", id="an equal call"),
+        pytest.param("order", "wrap_order:1", id="its id"),
+        pytest.param("pay:invoice", "pay:invoice add:lamp mail_receipt", id="its result"),
+    ],
+)
+
+
+@RELIANCES
+def test_a_saga_that_a_later_one_relies_on_is_revoked_only_with_it(shop: Shop, older: str, later: str) -> None:
+    first, second = shop.commit(older), shop.commit(later)
+    committed = shop.state()
+
+    with pytest.raises(NotRevocable, match="a later saga relies on it"):
+        shop.revoke(first)
+    alone = shop.preview(id=first)
+
+    assert (outcomes(alone), shop.state()) == (["conflict"], committed)
+    assert second in alone.sagas[0].steps[0].note
+    assert second not in str(alone)
+
+    both = shop.preview(user="ada")
+    assert outcomes(both) == ["undo", "undo"]
+    assert all(saga.is_fine and saga.state for saga in shop.confirm(both).sagas)
+    provider = shop.provider
+    assert provider.account == Provider().account
+    assert [*provider.cart, *provider.subscriptions, *provider.extras, *provider.paid.elements()] == []
+    assert "placed" not in provider.orders.values()
+
+
+@RELIANCES
+def test_the_undo_itself_stops_at_a_later_saga(shop: Shop, older: str, later: str) -> None:
+    first, _ = shop.commit(older), shop.commit(later)
+    committed = shop.state()
+
+    assert (shop.revoke(first, despite_conflicts=True), shop.state()) == ("needs_attention", committed)
+
+
+@pytest.mark.parametrize(
+    ("older", "later", "user"),
+    [
+        pytest.param("set_plan:pro", "set_seats:5", "ada", id="another field"),
+        pytest.param("set_plan:pro", "set_seats:1", "ada", id="another field that had its value"),
+        pytest.param("add:lamp", "add:lamp", "bob", id="another lock"),
+        pytest.param("subscribe:news", "subscribe:offers", "ada", id="another call"),
+        pytest.param("order", "order", "ada", id="an undo by id under a shared lock"),
+        pytest.param("order", "greet:1", "ada", id="the same number of another kind"),
+        pytest.param("pay:invoice", "pay:invoice", "ada", id="the same order sent twice"),
+    ],
+)
+def test_a_later_saga_that_cannot_be_harmed_is_no_conflict(shop: Shop, older: str, later: str, user: str) -> None:
+    first, _ = shop.commit(older), shop.commit(later, Principal(user=user))
+
+    assert outcomes(shop.confirm(shop.preview(id=first))) == ["compensated"]
+
+
+def test_an_older_saga_is_no_conflict_when_its_revocation_has_ended_later(shop: Shop) -> None:
+    older, newer = shop.commit("add:lamp set_seats:5"), shop.commit("add:desk")
+    assert shop.revoke(older, despite_conflicts=True) == "needs_attention"
+
+    assert outcomes(shop.preview(id=newer)) == ["undo"]
+
+
+def test_a_later_saga_that_the_job_leaves_whole_holds_back_the_older_one(shop: Shop) -> None:
+    shop.commit("order")
+    shop.commit("set_plan:pro")
+    shop.commit("set_plan:pro set_seats:5")
+    shop.provider.account["seats"] = 7
+
+    preview = shop.preview(user="ada")
+
+    assert outcomes(preview) == ["conflict", "conflict", "undo"]
+    assert outcomes(shop.confirm(preview)) == ["conflict", "conflict", "compensated"]
+    assert shop.provider.account == {"plan": "pro", "seats": 7}
+
+
+def test_a_later_saga_whose_undo_fails_holds_back_the_older_one(shop: Shop) -> None:
+    shop.commit("pay:invoice")
+    shop.commit("pay:invoice add:lamp")
+    shop.refuses_undos_of = {"lamp"}
+
+    assert outcomes(shop.confirm(shop.preview(user="ada"))) == ["needs_attention", "conflict"]
+    assert shop.provider.paid == {"invoice": 1}
+
+
+def test_a_saga_that_commits_after_the_preview_is_seen(shop: Shop) -> None:
+    preview = shop.preview(id=shop.commit("set_plan:pro"))
+    shop.commit("set_plan:pro")
+
+    assert (outcomes(shop.confirm(preview)), shop.provider.account["plan"]) == (["conflict"], "pro")
+
+
+def test_a_later_saga_that_is_still_open_is_seen(shop: Shop) -> None:
+    def add(_state: object) -> None:
+        shop.tools["add"]("lamp")
+
+    def ask(_state: object) -> None:
+        interrupt("Anything else?")
+
+    first = shop.commit("add:lamp subscribe:news")
+    agent = shop.sagas.wrap(chain(add, ask, checkpointer=InMemorySaver()), principal=ADA, on_interrupt="hold")
+    thread: Any = {"configurable": {"thread_id": "open"}}
+    agent.invoke({"messages": ["A lamp"]}, thread)
+
+    with pytest.raises(NotRevocable, match="has not ended yet"):
+        shop.revoke(first)
+
+    agent.invoke(Command(resume="no"), thread)
+    assert (shop.provider.cart, shop.provider.subscriptions) == (["lamp", "lamp"], {"news"})
+
+
+def _agent_of(shop: Shop, **options: Any) -> Any:
+    return create_agent(Obedient(script=()), [shop.tools["subscribe"], revoke_transaction], **options)
+
+
+def test_a_fork_that_undoes_leaves_what_another_thread_relies_on(shop: Shop) -> None:
+    agent = shop.sagas.wrap(_agent_of(shop, checkpointer=InMemorySaver()), principal=ADA, on_fork="undo")
+    thread: Any = {"configurable": {"thread_id": "edited"}}
+    agent.invoke({"messages": ["subscribe:offers"]}, thread)
+    before = agent.get_state(thread).config
+    agent.invoke({"messages": ["subscribe:news"]}, thread)
+    shop.commit("subscribe:news")
+
+    with pytest.raises(NotRevocable, match="a later saga relies on it"):
+        agent.invoke({"messages": [HumanMessage("subscribe:recipes")]}, before)
+
+    assert shop.provider.subscriptions == {"offers", "news"}
+
+
+@pytest.mark.parametrize("message", ["/undo", "revoke_transaction:"])
+def test_a_chat_leaves_what_another_saga_relies_on(shop: Shop, message: str) -> None:
+    sagas = shop.sagas
+    with asyncio.Runner() as runner:
+        served = sagas.serve(_agent_of(shop), name="desk")
+        client = runner.run(sagas.client())
+        chat = ChatClient(client=client, task_queue=sagas.task_queue, session=uuid.uuid4().hex, graph=served)
+        terminal = ChatTerminal(runner, chat, None, settings=sagas.settings, user="ada", yes=True, as_json=False)
+        terminal.say_all(["subscribe:news", "subscribe:offers", message])
+        assert shop.provider.subscriptions == {"news"}
+        shop.commit("subscribe:news")
+
+        terminal.say_all([message])
+
+    assert shop.provider.subscriptions == {"news"}
+
+
+def test_a_step_with_only_a_probe_is_unchecked_for_every_reader(shop: Shop) -> None:
+    tables: dict[str, str] = {}
+
+    @compensable(
+        undo=lambda call: tables.pop(call.key), undo_by="id", probe=lambda call: call.key in tables, probe_by="key"
+    )
+    def reserve(idempotency_key: str) -> None:
+        """Reserve a table."""
+        tables[idempotency_key] = "reserved"
+
+    shop.sagas.add(reserve)
+    shop.tools["reserve"] = reserve
+
+    preview = shop.preview(id=shop.commit("reserve"))
+
+    assert preview.sagas[0].steps[0].for_customer == "Reserve: will be undone, unchecked"
+    assert str(preview).endswith("1 saga will be undone; 1 step unchecked.")
+
+
+def test_a_saga_that_cannot_be_checked_is_left_whole_without_a_preview(shop: Shop) -> None:
+    def is_undoable(_call: Call) -> bool:
+        raise ConnectionResetError
+
+    @compensable(undo=lambda _: None, undoable=is_undoable)
+    def ship() -> None:
+        """Ship an order."""
+
+    shop.sagas.add(ship)
+    shop.tools["ship"] = ship
+    saga = shop.commit("ship pay:invoice")
+
+    with pytest.raises(NotRevocable, match="can't be undone now"):
+        shop.revoke(saga)
+
+    assert (shop.sagas.report(saga).state, shop.provider.paid) == ("committed", {"invoice": 1})

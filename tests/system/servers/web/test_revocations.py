@@ -1,0 +1,121 @@
+"""The page undoes no more than it was asked to, and says what a revocation has left."""
+
+import csv
+import json
+import uuid
+from pathlib import Path
+
+import pytest
+from playwright.async_api import FilePayload, Locator, Page, Route, expect
+
+from tests.support.servers.web_servers import DEADLINE, ORDER, Served
+
+expect.set_options(timeout=DEADLINE)
+
+
+async def _send(page: Page, text: str) -> None:
+    await page.get_by_label("Your message").fill(text)
+    await page.keyboard.press("Enter")
+
+
+async def _providers_in_effect(served: Served) -> list[str]:
+    return [effect.provider for effect in await served.world.active_effects() if effect.provider != "mail"]
+
+
+def _section(page: Page, heading: str) -> Locator:
+    return page.locator(f"h2:text-is('{heading}') + .cards")
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+async def test_a_message_that_is_sent_again_after_a_lost_response_cancels_one_order(
+    page: Page, served: Served, tmp_path: Path, *, reloads: bool
+) -> None:
+    async def lose_response(route: Route) -> None:
+        await route.fetch()
+        await route.abort()
+
+    await page.goto("/")
+    for placed in (1, 2):
+        await _send(page, served.order())
+        await page.get_by_role("button", name="Yes, place it").click()
+        await expect(page.locator(".track .end", has_text="Committed")).to_have_count(placed)
+        await expect(page.locator(".answer")).to_have_count(2 * placed)
+
+    await page.route("**/api/say", lose_response, times=1)
+    await _send(page, "cancel my last order")
+    await expect(page.locator("#notice")).to_be_visible()
+    await expect(page.get_by_text("Since then, this was partly undone.")).to_be_visible()
+    if reloads:
+        await page.reload()
+    async with page.expect_response("**/api/say") as resent:
+        await _send(page, "cancel my last order")
+
+    assert (await (await resent.value).json())["saga_id"].endswith("/t5")
+    await expect(page.locator(".said")).to_have_count(5)
+    await page.screenshot(path=tmp_path / "resent.png")
+    assert (await _providers_in_effect(served)).count("dns") == 1
+
+    # Once it has had its response, the same text is a new message.
+    await _send(page, "cancel my last order")
+    await expect(page.get_by_text("Since then, this was partly undone.")).to_have_count(2)
+    assert await _providers_in_effect(served) == []
+
+
+async def test_an_order_whose_host_name_was_ordered_again_is_left_whole(
+    page: Page, served: Served, tmp_path: Path
+) -> None:
+    async def preview(saga_id: str) -> None:
+        await page.goto(f"/sagas/{saga_id}")
+        await page.get_by_role("button", name="Revoke this order").click()
+
+    order = ORDER.format(uuid.uuid4().hex[:8])
+    tickets = []
+    for _ in range(2):
+        tickets.append(await served.say(order))
+        await page.goto(f"/sagas/{tickets[-1].saga_id}")
+        await expect(page.locator(".head .badge")).to_have_text("Committed")
+    first, second = (ticket.saga_id for ticket in tickets)
+    placed = await served.world.active_effects()
+
+    await preview(first)
+
+    await expect(_section(page, "Left as they are")).to_contain_text(f"register_domain_route of {second}")
+    await page.screenshot(path=tmp_path / "conflict.png")
+    await expect(page.get_by_role("button", name="Revoke 1 order")).to_have_count(0)
+    assert await served.world.active_effects() == placed
+
+    for saga_id in (second, first):
+        await preview(saga_id)
+        await page.get_by_role("button", name="Revoke 1 order").click()
+        await expect(page.get_by_role("heading", name="Report")).to_be_visible()
+    assert await _providers_in_effect(served) == []
+
+
+async def test_a_report_shows_which_steps_a_failed_undo_has_left(page: Page, served: Served, tmp_path: Path) -> None:
+    lines = "\n".join(json.dumps({"id": line, "text": served.order()}) for line in ("l1", "l2"))
+    await page.goto("/batches")
+    file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=lines.encode())
+    await page.get_by_label("New batch").set_input_files(file)
+    await page.get_by_role("button", name="Start 2 orders").click()
+    await expect(page.locator(".legend")).to_contain_text("2 committed")
+    await served.world.fault("cloud.terminate_cluster", "decline")
+
+    await page.get_by_role("button", name="Revoke this batch").click()
+    await page.get_by_role("button", name="Revoke 2 orders").click()
+    await expect(page.get_by_role("heading", name="Report")).to_be_visible()
+    await page.screenshot(path=tmp_path / "report.png", full_page=True)
+
+    in_effect = await _providers_in_effect(served)
+    assert "payments" not in in_effect
+    assert in_effect.count("cloud") == 2
+    await expect(page.get_by_role("heading", name="Left as they are")).to_have_count(0)
+    steps = _section(page, "Not fully undone").locator("li")
+    await expect(steps.filter(has_text="Provision cluster").locator(".badge")).to_have_text(["Not undone"] * 2)
+    await expect(steps.filter(has_text="Capture payment").locator(".badge")).to_have_text(["Undone"] * 2)
+
+    table = await page.request.get(await page.get_by_role("link", name="Download").get_attribute("href") or "")
+    rows = {
+        (row["call"].partition("(")[0], row["prospect"]) for row in csv.DictReader((await table.text()).splitlines())
+    }
+    assert {("provision_cluster", "not_undone"), ("capture_payment", "undone")} <= rows
+    assert ("provision_cluster", "undone") not in rows
