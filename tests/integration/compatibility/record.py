@@ -67,7 +67,7 @@ async def record_state(release: Path, database: str, scratch: Path) -> None:
             )
 
         async with temporal_on(scratch / TEMPORAL_FILE) as temporal:
-            settings = storage.settings(temporal_host=temporal.host, record_runs=True)
+            settings = storage.settings(temporal_host=temporal.host, record_runs=True, drain_seconds=0)
             with _without_stack_traces():
                 await leave_work(settings)
             # A bundle does not depend on the database.

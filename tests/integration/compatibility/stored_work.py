@@ -4,6 +4,7 @@ The tests find a saga by the keys of its items, so no two sagas book the same on
 """
 
 import asyncio
+import time
 from contextlib import suppress
 from datetime import timedelta
 
@@ -18,7 +19,7 @@ from countermand.runtime.client import options_of
 from countermand.testing.servers import until
 from tests.integration.compatibility.agency import AGENCY
 from tests.integration.compatibility.deployment import Deployment, deployed
-from tests.integration.compatibility.travel import CENTURY, thread
+from tests.integration.compatibility.travel import CENTURY, MOMENT, thread
 from tests.support.commands import Commands
 from tests.support.sagas.resetting import reset, reset_points
 
@@ -56,10 +57,13 @@ async def leave_work(settings: Settings) -> None:
 
         # These leave short timers, so the application stops right after them.
         await _decisions(travel)
+        began = time.monotonic()
         await _send(travel.adas_agent, "approval", "book:limousine charter:jet")
         await _send(travel.agent, "pending-undo", "book:hostel transfer:deposit book:car")
         await _send(travel.agent, "watch", "post:visa")
         await until(lambda: _is_idle(travel))
+    # The application's exit has waited for the watch, for 20 seconds.
+    assert time.monotonic() - began < MOMENT.total_seconds(), "the waits have ended before the application"
     AGENCY.catch_up()
 
 

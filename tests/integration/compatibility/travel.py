@@ -32,7 +32,7 @@ from tests.integration.compatibility.agency import AGENCY, Cancellation
 CENTURY = timedelta(days=36_500)
 """A deadline or a retention that has not passed when a later release runs the tests."""
 
-MOMENT = timedelta(seconds=20)
+MOMENT = timedelta(minutes=1)
 """A wait that can't be that long. It outlasts the recording, and has passed when a later release runs the tests."""
 
 ADA = Principal(user="ada")

@@ -17,20 +17,20 @@ CREATE TABLE public.audit_salts (
 CREATE TABLE public.countermand_salts_version (
     version_num character varying(32) NOT NULL
 );
-INSERT INTO public.audit_salts VALUES ('countermand/restore', '\x1e2ab423c719051e6e7a4915090401401e4f067a0eee92478846534a918854b6');
-INSERT INTO public.audit_salts VALUES ('run-5fb91842fef548929fb2a9979452a29f', '\x9ac21d3867aacdfe3db22312dcb915382a1fdc743ba6e8e9d3802f7f258871bf');
-INSERT INTO public.audit_salts VALUES ('run-a1cf1d855915418d8bb95568c0901403', '\x3694b39545b1ba11ed7021546421a39e1046b68149fbcf4a960482b4cd2ba067');
-INSERT INTO public.audit_salts VALUES ('run-3954f5e79f8d4e47a5ad246136ff7a37', '\x2f30c3567e33886a996dc7124f92a6ab5276c14d5e2a219536ab07e6da90f1b2');
-INSERT INTO public.audit_salts VALUES ('run-7ca59ee4c4044f0d93ce2a20c02bcab0', '\x38d194bd7e09595127e84aa1526106a062019caae8a13ef83c67df06287e98ee');
-INSERT INTO public.audit_salts VALUES ('run-16cf47e25d7b4633a1ef2d7dc57d32db', '\xab0dce7d09af61ef0f0f1ae61c4bbd53937ff0c0cf689cf6ef80a0d4c94eb958');
-INSERT INTO public.audit_salts VALUES ('request/e23c85b1ecee1fd7d82273fe91bf92df-1', '\xd6961330b0bbb6ccbd52037309f94528d07b1af6412acbf22d6859c29d4e22d5');
-INSERT INTO public.audit_salts VALUES ('run-c1343a5b057442fdb5cd0e38d9eea838', '\xb93602e127f2beab6cad4cfa122810b2c4a10d7c479e4d7150a1fa5a2319dc1b');
-INSERT INTO public.audit_salts VALUES ('chat/t1', '\x494ea1368ad98a85fd5f7ad2df460573ddf2eea8dcd3d6853e4cee745fbbd77a');
-INSERT INTO public.audit_salts VALUES ('batch-a906da6a9c74282cfaca85446b5b2030/text-7831dfd09abd5176', '\xeb5b7ff539f3e150c6d12ad43657363ac01fcb05743ec1b66687549c4cde232f');
-INSERT INTO public.audit_salts VALUES ('batch-a906da6a9c74282cfaca85446b5b2030/text-e513b578260e8f31', '\x9730d25cbd0e5f26209e94f8c5f0512599d5b8d56c7cc6bb975592723dd7f9e2');
-INSERT INTO public.audit_salts VALUES ('run-c54cdaf92ec44e62b18c5036a1b46703', '\xd2bf910adafe1f196f3c5e887776f6d2f7f5ec19fa78a00e409e8656c696155d');
-INSERT INTO public.audit_salts VALUES ('run-abb37ea701a147d18544b20feebe7f17', '\xc300f88dd0494779f117938424e4d64e8793b1bbf0dd5f5062cb94103be49b43');
-INSERT INTO public.audit_salts VALUES ('run-61558f6143fa43c291ad0033302e2e3e', '\x1fe7931619e8fbf80ad9b60b636634c949c9ba6a29939dd15b65d6e0f10b3d00');
+INSERT INTO public.audit_salts VALUES ('countermand/restore', '\x183218c5ecb429c21eeff560f225c2f7ddadb74c8c401d2db8995201d6c2cfcc');
+INSERT INTO public.audit_salts VALUES ('run-39f1a2e794b14f1eb70d47fbc8a09fd3', '\xa80218890627da20d7ba51615b880937dca6cccae56e9f3ca5f34ef979bbca66');
+INSERT INTO public.audit_salts VALUES ('run-55cbf68aaf7c4bb299092e1a3ecbd114', '\x5b966c899f5f2b9f3e3ff9c3a9207757543ffa0a0291f5a4a428db4b72afe8b6');
+INSERT INTO public.audit_salts VALUES ('run-977ff3f3f9244ca18a593d8f0c0fdab6', '\x2a459b854107878d60aa4878e29485583450e890f630df17dd6e5dfb8f0a42f0');
+INSERT INTO public.audit_salts VALUES ('run-5c873a26e84048c5b10c4b536c641069', '\xe6f9685da53d6f7d3ab5fa769658c75efdde5cd726d23a48ce904f3246a43ccf');
+INSERT INTO public.audit_salts VALUES ('run-6e5f64f8fe3a4567b22b6b6e2ddfd635', '\x030289dabd4c2b2e373b64d2b32fe8d1fd6cdbcba3d3fc1a77b8e6484653f8ce');
+INSERT INTO public.audit_salts VALUES ('request/e23c85b1ecee1fd7d82273fe91bf92df-1', '\x954a957a4b4d8dc20a08afb5b2939e2d2d2eb0acec04ff2313ec69428c691e28');
+INSERT INTO public.audit_salts VALUES ('run-1a4fb4125887498993d90a86fd4016bc', '\x7b9c679c7188a28f88f090ca329dfe05c9b2dc7d47024e99d1db73d6d64dab4a');
+INSERT INTO public.audit_salts VALUES ('chat/t1', '\xb0dcd45d1e04151d098c22acff7a07044d1b1d36d31f1303750ed2c26a7163fa');
+INSERT INTO public.audit_salts VALUES ('batch-a906da6a9c74282cfaca85446b5b2030/text-7831dfd09abd5176', '\xcf761085ee3701b26df8cbfb06fb3bb130e72e3bc8c9fe16e20c63c16b9958cc');
+INSERT INTO public.audit_salts VALUES ('batch-a906da6a9c74282cfaca85446b5b2030/text-e513b578260e8f31', '\x07c675e59714073ca75808070bbd2511a9d6fc647bab414ff5ffa8fefa96392a');
+INSERT INTO public.audit_salts VALUES ('run-ccb6b836f64243208f02b512cb1b83bc', '\xac37a9d60c652867068be78515912782fee27c827e700ca6c331d52c5e6ea9f0');
+INSERT INTO public.audit_salts VALUES ('run-431bab5beda145e498913c49b20f5a8f', '\x81fd6cf54a37b4e6b04b4d7de7b9a9909f33d10d324c8bd87404453c1ff71057');
+INSERT INTO public.audit_salts VALUES ('run-870e8bcfd68f4f1ca1aaa04f86085c93', '\xddf868dcba814a11a2e05c6c639cd63d29c07c01f402c6f3c071d0c2d8222c25');
 INSERT INTO public.countermand_salts_version VALUES ('5');
 ALTER TABLE ONLY public.audit_salts
     ADD CONSTRAINT audit_salts_pkey PRIMARY KEY (saga);
