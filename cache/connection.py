@@ -9,7 +9,6 @@ While the circuit is open, every operation raises ``RedisUnavailable`` at once, 
 """
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -29,12 +28,13 @@ from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
+from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.storage.envelope import Cipher
 
 ResultT = TypeVar("ResultT")
 
-log = logging.getLogger(__name__)
+log = masking_logger(__name__)
 
 _RESERVE = """
 local time = redis.call('TIME')

@@ -42,6 +42,7 @@ from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.temporal_queries import StoredData
 from countermand.saga.idempotency.once_per import ActionFinder
 from countermand.saga.locks.activities import release_locks, request_locks
+from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import AttemptPipeline
@@ -199,7 +200,13 @@ class CountermandPlugin(SimplePlugin):
                 deliver_completion,
                 *optional_activities,
             ],
-            interceptors=[ToolsetInterceptor(served), EmptySignalAndUpdateFilter(), self._watchdog, *services],
+            interceptors=[
+                ToolsetInterceptor(served),
+                EmptySignalAndUpdateFilter(),
+                self._watchdog,
+                *services,
+                ActivityErrorMasker(),
+            ],
             workflow_runner=partial(_pass_through, _PASSED_THROUGH),
         )
 

@@ -26,6 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.model.ids import UNVERSIONED
+from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins
@@ -139,6 +140,7 @@ def graph_worker(
         task_queue=task_queue,
         activities=[plugin_of(client).graphs.run_graph, plugin_of(client).sessions.answer_message],
         plugins=tracing_plugins(),
+        interceptors=[ActivityErrorMasker()],
         deployment_config=deployment,
         build_id=None if deployment else UNVERSIONED,
         max_concurrent_activities=ACTIVITIES,

@@ -11,7 +11,6 @@ Appends run as Temporal activities, which are retried. So if the log already has
 returns their receipt and writes nothing.
 """
 
-import logging
 import os
 import secrets
 import shlex
@@ -58,6 +57,7 @@ from countermand.saga.audit.entries import AuditEntry, SagaAuditEntries
 from countermand.saga.audit.keys import KEYRING_FILE, AuditSigner, Keyring, load_signer, trusted_keys
 from countermand.saga.audit.watermarks import RESTORES, LogId, WatermarkStore
 from countermand.saga.model.errors import AuditError
+from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.storage.database import open_database, truncate_journal, writing
 
 _SALT_BYTES = 32
@@ -84,7 +84,7 @@ _SIZE = select(func.max(TreeHeadRow.size))
 WITNESS_TIMEOUT = 10
 """How long the witness command may run, in seconds."""
 
-_log = logging.getLogger(__name__)
+_log = masking_logger(__name__)
 
 
 # The sagas' salts, stored apart from the log. Deleting a salt makes its saga's digests unprovable for good.

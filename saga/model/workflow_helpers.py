@@ -1,7 +1,6 @@
 """What workflow code needs to behave well under replays and cancellation."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import TypeVar
@@ -11,10 +10,11 @@ from temporalio.exceptions import ActivityError, FailureError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.masked_logs import masking_logger
 
 T = TypeVar("T")
 
-workflow_logger = workflow.LoggerAdapter(logging.getLogger("countermand"), None)
+workflow_logger = workflow.LoggerAdapter(masking_logger("countermand"), None)
 """Our log, for workflow code: silent in a replay. Temporal's ``workflow.logger`` is the application's to configure."""
 
 # Temporal's context would be appended to each line as a raw dictionary. It stays in the record's ``extra``.

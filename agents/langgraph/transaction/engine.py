@@ -16,6 +16,7 @@ from countermand.saga.client.engine import ClientEngine
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.model.ids import UNVERSIONED
+from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 
@@ -88,7 +89,7 @@ class TransactionEngine(ClientEngine):
             task_queue=self.own_queue,
             build_id=UNVERSIONED,
             activities=[self.activities.own],
-            interceptors=[ResultBackupInterceptor(self.activities), *interceptors],
+            interceptors=[ResultBackupInterceptor(self.activities), *interceptors, ActivityErrorMasker()],
             max_concurrent_activities=_CONCURRENT_CALLS,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         )

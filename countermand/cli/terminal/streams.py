@@ -187,6 +187,7 @@ class _JsonLogFormatter(logging.Formatter):
             "logger": record.name,
             "event": record.getMessage(),
         }
-        if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
+        # A record whose traceback was masked has only its text.
+        if exception := self.formatException(record.exc_info) if record.exc_info else record.exc_text:
+            line["exception"] = exception
         return masked_for_log(json.dumps(line, default=repr))

@@ -9,7 +9,6 @@ version that it sent, and wakes when there is a newer one. The producer stops so
 
 import asyncio
 import json
-import logging
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -19,10 +18,11 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
+from countermand.saga.model.masked_logs import masking_logger
 from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import NotSignedIn
 
-log = logging.getLogger(__name__)
+log = masking_logger(__name__)
 
 LINGER = 5.0
 """Seconds that a topic's producer continues without pages, so that a reloaded page finds everything ready."""
