@@ -37,6 +37,8 @@ from countermand.saga.execution.activity_context import (
     tool_errors,
     within_activity,
 )
+from countermand.saga.execution.reset_guards import is_reset_run
+from countermand.saga.execution.resets import NOT_RUN_AFTER_RESET
 from countermand.saga.execution.results import (
     UnserializableResult,
     failure_of,
@@ -168,6 +170,8 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
             return StepOutput(result=None, failure=failure)
 
     async with tool_errors(), heartbeats():
+        if await is_reset_run(call):
+            raise ToolRefused(NOT_RUN_AFTER_RESET)
         if call.for_undo:
             # Another account would take the key for a new one.
             await check_environment(call)

@@ -150,6 +150,7 @@ class ForwardRecovery:
         """Record the call's outcome in its step."""
         step = self._step
         if step.forward.has_unanswered_attempt:
+            # Only in the history of a run that was reset under 0.6, which went on to make its calls.
             self._attempts = 1
             fault = _MADE_BEFORE_RESET
         else:

@@ -1,13 +1,14 @@
 """Resets: an operator rewinds a workflow, and it continues as another run of the same id.
 
-A reset rewinds the saga's ledger, but not its effects. Say the first run booked a hotel as step 2, and is reset to
-just after step 1. The new run does not know of that booking:
+A reset rewinds the saga's ledger, but not its effects. So the new run makes no call. Say the first
+run booked a hotel as step 2, and is reset to just after step 1:
 
-- If it books the same hotel as step 2, it uses the same key, and the call counts as a retry.
-- If it makes another call, the booking would remain unnoticed. So the saga is rolled back, with the booking.
+- If the new run asks for the same hotel as step 2, it gets the recorded outcome, and may commit.
+- If it asks for another call, or for none, the saga is rolled back, with the booking.
 
 To tell these apart, a run that a reset has created reads the histories of the earlier runs before each step, before
-it commits, and before it undoes anything. It also reads them before an undo releases its locks.
+it commits, and before it undoes anything. It also reads them before an undo releases its locks. ``reset_guards.py``
+stops the activities that were scheduled before the reset.
 """
 
 from datetime import timedelta
@@ -27,6 +28,8 @@ from countermand.saga.model.reports import CauseKind, CompensationStatus, Rollba
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.model.workflow_helpers import recorded_flag, uninterrupted
+
+NOT_RUN_AFTER_RESET = "not run, because its workflow was reset"
 
 
 def first_reached_after_reset(point: str) -> bool:
@@ -76,6 +79,32 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
         if not may_yet_be_repeated:
             return _conflict(step, "done before the workflow was reset, and not decided again")
     return None
+
+
+async def recall_call(ledger: SagaLedger, step: SagaStep, point: str) -> bool:
+    """In a run that a reset has created, give a call its outcome from the earlier runs. Returns False in any other.
+
+    A call that those runs have not made, or whose result they have not got, fails.
+    """
+    if not first_reached_after_reset(f"{point} of call {step.no}"):
+        return False
+    recorded = await uninterrupted(_steps_recorded_by_all_runs(ledger.saga_id))
+    earlier = next((other for other in recorded if same_call(other, step)), None)
+    if earlier is None:
+        ledger.fail(step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, NOT_RUN_AFTER_RESET))
+        return True
+
+    has_result = earlier.forward.outcome is CallOutcome.DONE and earlier.forward.result is not None
+    # A history may show less of a failed call than this run knows, such as the part of it that was done.
+    if step.forward.outcome is CallOutcome.UNKNOWN and not has_result:
+        return True
+    step.take_over(earlier)
+    if earlier.forward.outcome is CallOutcome.REFUSED:
+        # A recorded step has one message, for its call or its undo.
+        step.refuse(earlier.undo.error)
+    elif not has_result:
+        step.fail(CallOutcome.UNKNOWN, CauseKind.TERMINATED, "it was sent before its workflow was reset")
+    return True
 
 
 async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:

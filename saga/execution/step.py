@@ -420,6 +420,13 @@ class SagaStep:
             # That activity may wait on the lost process's queue. Without a key, its outcome must not be made unknown.
             self.forward.activity.cancel()
 
+    def take_over(self, earlier: "SagaStep") -> None:
+        """Continue from what a run before a reset knew of this call, with all that identifies its effect."""
+        of_this_run = {"queue": self.call.queue, "request": self.call.request, "reservation": self.call.reservation}
+        self.call = earlier.call.model_copy(update=of_this_run)
+        self.forward = earlier.forward
+        self.payload_ref = earlier.payload_ref
+
     def wait_for(self, pending: Pending, *, undo: bool = False) -> None:
         """Record that the call, or with ``undo`` its undo, is pending at the provider, or still is."""
         if undo:

@@ -25,7 +25,7 @@ from countermand.saga.execution.activity_scheduling import call_probe, call_read
 from countermand.saga.execution.attribution import confirm_effect, take_baseline
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
 from countermand.saga.execution.ledger import SagaLedger
-from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
+from countermand.saga.execution.resets import first_reached_after_reset, recall_call, reset_conflict
 from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_locks import claim_or_repeat
@@ -175,7 +175,11 @@ class StepRunner:
 
     async def _call_forward(self, step: SagaStep) -> None:
         """Make the call, find out its outcome, and decide what a failure means for the saga."""
-        await ForwardRecovery(self._ledger, step).run()
+        if not await recall_call(self._ledger, step, "start"):
+            await ForwardRecovery(self._ledger, step).run()
+            if step.forward.failure is not None:
+                # If the workflow was reset to a task during the call, the new run's activity has refused it.
+                await recall_call(self._ledger, step, "end")
         # Only a tool that raises ``AtLeastPartlyDone`` produces this kind of failure.
         if step.forward.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
             await self._undo_known_part(step)

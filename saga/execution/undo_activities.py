@@ -20,7 +20,7 @@ from countermand.saga.execution.activity_context import (
     tool_errors,
 )
 from countermand.saga.execution.later_sagas import harmed_sagas
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
+from countermand.saga.execution.reset_guards import undone_before_reset
 from countermand.saga.execution.results import (
     log_for_saga,
     recorded_args,
@@ -44,7 +44,6 @@ from countermand.saga.history.runs import (
     read_closed_since,
 )
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     PreviewInput,
@@ -64,7 +63,7 @@ from countermand.saga.model.errors import (
     UndoConflict,
 )
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
-from countermand.saga.model.ids import RESIDUALS, REVOKE, execution_of
+from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.reports import SagaState
@@ -167,7 +166,8 @@ async def _undo_step(
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await _check_not_restored(step.call)
-        await _check_not_given_up(step.call)
+        if recorded := await undone_before_reset(step):
+            return recorded
         loaded = await _load_call(step, tool)
         if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
@@ -226,7 +226,7 @@ async def _undo_and_verify(
 
     if loaded.result is None:
         undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
-    elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
+    elif step.check and (settled := await recheck_by_probe(tool, call, args, step.check)):
         return settled
     else:
         undo = partial(compensate, call, args, recorded_result(tool, loaded.result))
@@ -268,21 +268,6 @@ async def _check_not_restored(call: StepContext) -> None:
     # If it was rolled back completely then, the same undos are harmless.
     if closed is not None and closed.state is not SagaState.COMPENSATED:
         raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
-
-
-async def _check_not_given_up(call: StepContext) -> None:
-    """Raise ``ToolRefused`` if the running undo belongs to a reset run, and an operator has given its step up.
-
-    The undo's activity has to check this, because a reset may go back to a point at which it was scheduled already.
-    """
-    info = activity.info()
-    is_reset_run = info.workflow_id == call.saga_id and execution_of(info.workflow_run_id or "") != call.execution
-    if not is_reset_run:
-        return
-    residuals = activity.client().get_workflow_handle(f"{RESIDUALS}{call.saga_id}")
-    report = await if_found(residuals.query(ResidualsWorkflow.report))
-    if report is not None and report.has_given_up(call):
-        raise ToolRefused("an operator gave it up before the workflow was reset: decide it again")
 
 
 def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:

@@ -41,7 +41,8 @@ def lost_answers(state: State, role: Role, run: Run, rules: Rules) -> Successors
             late = state._replace(late=state.late | {(no, "call")})
             yield f"{no + 1} times out", record(late, role, executor.change(run, no, call="sent again"))
             yield from _last_attempt(late, role, run, no, rules, late=True)
-        if step.undo in SENT:
+        is_refused = role == "saga" and state.has_committed and Rule.RESET_KEEPS in rules
+        if step.undo in SENT and not is_refused:
             again = executor.change(run, no, undo="alone" if step.undo == "alone" else "sent")
             undone, _ = providers.undo(state, no, rules)
             yield f"the answer to the undo of {no + 1} is lost", record(undone, role, again)
@@ -98,6 +99,7 @@ def reset(state: State, rules: Rules) -> Successors:
     earlier = merge(state.earlier, run.steps)
     after = abandon(state, state.saga) if state.saga.state in RUNNING else state
     after = after._replace(earlier=earlier, recovery=state.recovery._replace(reset=state.recovery.state != ""))
+    after = after._replace(has_committed=state.has_committed or run.state == "committed")
     if Rule.SAME_RUN in rules:
         # The recovery that a slow janitor starts finds another run than the janitor read.
         after = after._replace(stalled=())

@@ -38,6 +38,9 @@ def _wrong_end(state: State, run: Run) -> str | None:
     """How the end of a saga violates I2: it is committed, undone, or reports exactly what remains."""
     if state.saga.state == "committed" and run is state.recovery:
         return "I2: a committed saga was undone"
+    has_undone = any(step.call == "done" and step.undo == "done" for step in run.steps)
+    if state.has_committed and run is state.saga and run.state == "compensated" and has_undone:
+        return "I2: a committed saga was undone"
     if run.state == "committed" and state.saga.cancelled and not _has_irreversible_effect(state):
         return "I2: a cancelled saga was committed"
     steps = zip(state.tools, run.steps, state.effects, strict=True)

@@ -38,11 +38,8 @@ class Rule(Enum):
     ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.terminated_saga:decide_recovery"
     RESET_UNDOS = "A reset run looks for undos that began earlier", "saga.execution.resets:reset_conflict"
     RESET_CALLS = "A reset run looks for calls that it does not repeat", "saga.execution.resets:orphaned_steps"
-    RESET_REPEATS = (
-        "A call that an earlier run made is not a first attempt",
-        "saga.execution.step_runner:StepRunner._may_run",
-    )
-    RESET_UNDONE = "A reset run does not call what an earlier run undoes", "saga.execution.resets:reset_conflict"
+    RESET_RECALLS = "A reset run makes no call, and takes the recorded outcome", "saga.execution.resets:recall_call"
+    RESET_KEEPS = "A reset run undoes nothing of a committed saga", "saga.execution.reset_guards:undone_before_reset"
     SAME_RUN = (
         "A recovery undoes nothing if the saga was reset since",
         "saga.recovery.undo_saga:UndoSaga.run",

@@ -113,6 +113,7 @@ class State(NamedTuple):
         stalled: The ledger that a slow janitor has read, and is about to start a recovery with.
         effects: What the provider did, by step.
         late: Requests on their way whose answer nobody waits for.
+        has_committed: A run before a reset has committed.
         overtaken: An effect was undone before a later one.
     """
 
@@ -126,6 +127,7 @@ class State(NamedTuple):
     stalled: Ledger = ()
     effects: tuple[Effect, ...] = ()
     late: frozenset[Request] = frozenset()
+    has_committed: bool = False
     overtaken: bool = False
 
     @classmethod

@@ -67,15 +67,19 @@ def _call(state: State, no: int, rules: Rules) -> Successors:
     if run.reset and _conflict(state, no, rules):
         yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
         return
-    repeated = run.reset and Rule.RESET_REPEATS in rules and all_runs(state)[no].may_be_in_effect
-    sent = executor.change(run, no, call="sent again" if repeated else "sent")
+    if run.reset and Rule.RESET_RECALLS in rules:
+        outcome = all_runs(state)[no].call
+        recalled = executor.answered(run, state.tools, no, outcome) if outcome else run._replace(state="failed")
+        yield f"call {no + 1} is recalled", record(state, "saga", recalled)
+        return
+    sent = executor.change(run, no, call="sent")
     yield f"call {no + 1}", record(state, "saga", sent) if Rule.RECORD_FIRST in rules else state._replace(saga=sent)
 
 
 def _conflict(state: State, before: int, rules: Rules) -> bool:
     """Whether a reset run can't continue from what its earlier runs did: ``reset_conflict``."""
     earlier = all_runs(state)
-    if before < len(earlier) and earlier[before].undo and Rule.RESET_UNDONE in rules:
+    if before < len(earlier) and earlier[before].undo:
         return True
     return any(
         (Rule.RESET_UNDOS in rules and step.call == "done" and step.may_be_in_effect and known.undo != "")
@@ -133,7 +137,10 @@ def answers(state: State, role: Role, run: Run, rules: Rules) -> Successors:
     for no, step in enumerate(run.steps):
         if step.call in SENT:
             yield from _answer_call(state, role, run, no, rules)
-        if step.undo in SENT:
+        if step.undo in SENT and role == "saga" and state.has_committed and Rule.RESET_KEEPS in rules:
+            refused = executor.undone(run, no, success=False, rules=rules)
+            yield f"the undo of {no + 1} is refused", record(state, role, refused)
+        elif step.undo in SENT:
             after, success = providers.undo(state, no, rules)
             ended = executor.undone(run, no, success=success, rules=rules)
             yield f"{no + 1} is undone" if success else f"{no + 1} can't be undone", record(after, role, ended)
@@ -158,8 +165,8 @@ def needs_recovery(state: State) -> bool:
 
 def janitor(state: State, rules: Rules) -> Successors:
     """The janitor recovers what was lost, from the histories."""
-    reset_beside = state.saga.reset and state.saga.state in RUNNING and not state.recovery.state
-    if (needs_recovery(state) and Rule.JANITOR in rules) or (reset_beside and Rule.ONE_RUN not in rules):
+    is_active = state.saga.state in RUNNING and not state.recovery.state
+    if (needs_recovery(state) and Rule.JANITOR in rules) or (is_active and Rule.ONE_RUN not in rules):
         yield "the janitor recovers the saga", recover(state, all_runs(state), rules)
     if state.stalled:
         # Temporal starts no second workflow with the id of a running or a completed one.

@@ -23,6 +23,7 @@ from countermand.payloads.converter import data_converter
 from tests.integration.simulation.faults import Faults
 from tests.support.temporal.activities import CANCELLED, ScheduledActivity, timed_out
 from tests.support.temporal.clock import now
+from tests.support.temporal.workflow_run import WorkflowRun
 
 CONVERTER = data_converter(None)
 _PAYLOADS = CONVERTER.payload_converter
@@ -64,10 +65,11 @@ class UnreliableActivity(ScheduledActivity):
     """An activity whose attempts are delayed, and whose workers are lost, as the ``faults`` decide."""
 
     def __init__(
-        self, command: ScheduleActivity, workflow_id: str, workers: Workers, client: Client, faults: Faults
+        self, command: ScheduleActivity, run: WorkflowRun, workers: Workers, client: Client, faults: Faults
     ) -> None:
         super().__init__(command)
-        self._workflow_id = workflow_id
+        self._workflow_id = run.start.workflow_id
+        self._run_id = run.id
         self._workers = workers
         self._client = client
         self._faults = faults
@@ -95,6 +97,7 @@ class UnreliableActivity(ScheduledActivity):
             worker[self.command.activity_type],
             self.command,
             workflow_id=self._workflow_id,
+            run_id=self._run_id,
             scheduled=self.scheduled,
             number=number,
             heartbeat=heartbeat,
@@ -131,6 +134,7 @@ class Attempt:
         function: The activity.
         command: Its id, arguments and time limit.
         workflow_id: The workflow that has scheduled it.
+        run_id: The run of that workflow.
         scheduled: When the activity was scheduled, which may have been several attempts ago.
         number: Which attempt it is, from 1.
         heartbeat: Called for each heartbeat.
@@ -143,6 +147,7 @@ class Attempt:
         command: ScheduleActivity,
         *,
         workflow_id: str,
+        run_id: str,
         scheduled: datetime,
         number: int = 1,
         heartbeat: Callable[[], None] = lambda: None,
@@ -156,6 +161,7 @@ class Attempt:
             start_to_close_timeout=command.start_to_close_timeout.ToTimedelta(),
             activity_id=command.activity_id,
             workflow_id=workflow_id,
+            workflow_run_id=run_id,
         )
         self._environment.on_heartbeat = heartbeat
         self._function = function

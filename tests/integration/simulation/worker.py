@@ -91,7 +91,7 @@ class UnreliableCluster(Namespace):
 
     @override
     def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
-        return UnreliableActivity(command, run.start.workflow_id, self._workers, self.client, self._faults)
+        return UnreliableActivity(command, run, self._workers, self.client, self._faults)
 
     @override
     def new_run_id(self, workflow_id: str) -> str:

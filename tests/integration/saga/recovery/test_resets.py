@@ -32,14 +32,14 @@ from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments
-from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, ROUTE, active_kinds
+from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
 from tests.support.sagas.scripted_saga import ScriptedSaga
 
 
 class SlowJanitor(Interceptor):
-    """Resets a lost saga and lets it commit after its history was read and before its recovery is started."""
+    """Resets a lost saga and lets it end after its history was read and before its recovery is started."""
 
     def __init__(self, env: DemoEnv, saga_id: str) -> None:
         self._env = env
@@ -52,16 +52,16 @@ class SlowJanitor(Interceptor):
         class Outbound(OutboundInterceptor):
             @override
             async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
-                await janitor.commit()
+                await janitor.reset()
                 return await super().start_workflow(input)
 
         return Outbound(next)
 
-    async def commit(self) -> None:
+    async def reset(self) -> None:
         points, run_id = await reset_points(self._env.client, self._saga_id)
         new = await reset(self._env.client, self._saga_id, run_id, points[-1])
         handle = self._env.client.get_workflow_handle_for(PlannedSaga.run, self._saga_id, run_id=new)
-        assert (await handle.result()).state is SagaState.COMMITTED
+        assert (await handle.result()).state is SagaState.COMPENSATED
 
 
 async def test_a_recovery_leaves_a_saga_alone_that_was_reset_since_its_history_was_read(saga_env: DemoEnv) -> None:
@@ -78,8 +78,8 @@ async def test_a_recovery_leaves_a_saga_alone_that_was_reset_since_its_history_w
         await saga_env.client.get_workflow_handle(f"{RECOVER}{saga.id}").result()
     assert "was reset: nothing was undone" in str(failed.value.cause)
 
-    assert sorted(effect.kind for effect in await saga_env.world.active_effects()) == sorted(EFFECTS)
-    assert (await read_saga(saga_env.client, saga.id)).state is SagaState.COMMITTED
+    assert await saga_env.world.active_effects() == []
+    assert (await read_saga(saga_env.client, saga.id)).state is SagaState.COMPENSATED
 
 
 async def finished_after_reset(

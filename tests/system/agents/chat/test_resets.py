@@ -31,17 +31,15 @@ async def after_reset(env: DemoEnv, model: str, point: int) -> SagaReport:
 
 
 @pytest.mark.parametrize("point", [0, 2, 4, 7])
-async def test_a_turn_that_is_reset_to_before_its_commit_is_undone(
+async def test_a_committed_turn_that_is_reset_to_before_its_commit_is_left_to_a_person(
     saga_env: DemoEnv, script: Script, point: int
 ) -> None:
     saga = await after_reset(saga_env, script(QUOTE, RESERVE, CHARGE, BYE), point)
 
-    assert saga.state is SagaState.COMPENSATED
+    assert saga.state is SagaState.NEEDS_ATTENTION
     assert saga.cause is not None
     assert saga.cause.kind is CauseKind.TERMINATED
-    assert await saga_env.world.operations() == [
-        "inventory.reserve", "payments.authorize", "payments.void", "inventory.release",
-    ]  # fmt: skip
+    assert await saga_env.world.operations() == ["inventory.reserve", "payments.authorize"]
 
 
 async def test_a_turn_that_is_reset_to_after_its_commit_stands(saga_env: DemoEnv, script: Script) -> None:

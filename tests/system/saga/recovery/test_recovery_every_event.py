@@ -15,7 +15,6 @@ from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.ids import RECOVER, RESIDUALS
-from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
@@ -218,8 +217,7 @@ async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run
     assert not await recover(saga_env.client, handle.id)
 
     report = await saga_env.client.get_workflow_handle_for(PlannedSaga.run, handle.id, run_id=new).result()
-    assert report.state is SagaState.COMMITTED
-    assert all(step.outcome is CallOutcome.DONE for step in report.steps)
+    assert report.state is SagaState.COMPENSATED
     await assert_ledger_agrees(saga_env, [(handle.id, report.state)])
     assert not await recover(saga_env.client, handle.id)
 
