@@ -7,8 +7,9 @@ it yet: the delete gets a 404, and the probe finds nothing either. So each undo 
     returned    the undo has returned, and no probe can say more
     doubtful    the effect may not be visible yet, so the saga rechecks later
 
-An undo that has answered runs again only if a key or an id names the effect (``ToolSpec.undo_names_effect``). Any other
-undo is rechecked by its probe alone, and without a probe its answer is believed.
+An undo that has answered runs again if a key or an id names the effect (``ToolSpec.undo_names_effect``). Any other undo
+is rechecked by its probe alone. If no probe can tell, it is believed that it has removed the effect, but not that there
+was none: an undo that has found nothing runs once more, when the provider must show the call.
 
 A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
 
@@ -28,7 +29,7 @@ from pydantic import BaseModel
 from temporalio import activity
 
 from countermand.saga.execution.results import UnserializableResult, result_payload
-from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput
+from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput, UndoRecheck
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
@@ -152,7 +153,9 @@ async def _undo_once(
 ) -> UndoOutput:
     """Run an undo that could hit a later, equal effect. Once it has answered, no error may have it retried."""
     if tool.probe is None or tool.probe_by == "quantity":
-        return _with_evidence(await undo(), "returned")
+        undone = await undo()
+        may_be_hidden = not undone.effective and bool(tool.visible_within)
+        return _with_evidence(undone, "doubtful" if may_be_hidden else "returned")
 
     probing_seconds = tool.undo_timeout.total_seconds() / 4
     was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds)
@@ -172,7 +175,7 @@ async def _undo_once(
     return _with_evidence(undone, "returned" if is_believed else "doubtful")
 
 
-async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, *, is_last: bool) -> UndoOutput | None:
+async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, check: UndoRecheck) -> UndoOutput | None:
     """End the recheck of a successful call without another undo. Returns None if the undo has to run again.
 
     Raises:
@@ -187,8 +190,11 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, *
     # Another record may be this call's only if the probe has never shown what that looks like.
     if is_found is None and not (call.baseline and call.baseline.was_seen):
         is_found = await finds_effect(tool, call, args)
+        if is_found is None and not check.was_undone:
+            # The undo has found nothing, and only another one can show whether the effect was hidden.
+            return None
     # Until the last recheck, the probe may lag behind the undo.
-    if not is_found or not is_last:
+    if not is_found or not check.is_last:
         return UndoOutput(effective=False)
     _check_overwrite_chosen(call)
     return None

@@ -307,14 +307,16 @@ def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
 
 def _can_be_repeated(residual: Residual, tool: ToolSpec | None) -> bool:
     """Whether the call of a residual may be made again: no effect is known to remain, and the saga only rechecks."""
+    if tool is None or tool.undo is None:
+        return False
     if residual.status is ResidualStatus.WATCHING:
-        if tool is None or tool.undo is None:
-            return False
         # A request that got no response may still reach the provider, and the saga would then undo it. Unless it finds
         # that effect by its key, it could hit the effect of the new call.
         return tool.undoes_by_key or (tool.probe_by == "key" and tool.undoes_by_id)
-    # With this status, the call was undone, and the saga only rechecks that its effect is gone.
-    return residual.status is ResidualStatus.SECOND_CHECK
+    # With this status, the call was undone, and the saga only rechecks that its effect is gone. Without a probe, it
+    # does that with another undo, which could hit the effect of the new call.
+    is_recheck_harmless = tool.undo_names_effect or tool.probe is not None
+    return residual.status is ResidualStatus.SECOND_CHECK and is_recheck_harmless
 
 
 @dataclass

@@ -4,20 +4,22 @@
 
 import uuid
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Literal
 
 import pytest
 from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Call, Countermand, SagaReport, SagaRolledBack, ToolRefused, UndoResult, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
+from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.recovery.undo_saga import NotRevocable
 from tests.support.declarations import RAISES
-from tests.support.own_graphs import GO, asks, says
+from tests.support.own_graphs import GO, asks, chain, says
 
 SOON = timedelta(seconds=0.3)
 OUTAGE = ToolUnavailable("the shop is down", retry_after=timedelta(milliseconds=10))
@@ -258,15 +260,15 @@ def test_an_undo_without_a_result_needs_a_probe_to_ask_about() -> None:
 @pytest.mark.parametrize(
     ("undo_by", "has_probe", "ending"),
     [
-        ("values", False, ("compensated", 1)),
+        ("values", False, ("compensated", 0)),
         ("values", True, ("needs_attention", 1)),
         ("id", False, ("compensated", 0)),
     ],
 )
-async def test_an_undo_that_has_answered_is_repeated_only_by_id(
+async def test_an_undo_that_has_found_nothing_is_not_believed(
     sagas: Countermand, undo_by: Any, ending: tuple[str, int], *, has_probe: bool
 ) -> None:
-    """The item shows just after the undo has missed it. Only an id says that it is not the customer's next one."""
+    """The item shows just after the undo has missed it. What a probe by values finds may be the customer's next one."""
     cart: list[str] = []
 
     def remove(call: Call) -> UndoResult:
@@ -291,3 +293,64 @@ async def test_an_undo_that_has_answered_is_repeated_only_by_id(
         ended = await settled(await own.client(), report)
 
     assert (ended.state, len(cart)) == ending
+
+
+class SlowSearch:
+    """A provider whose search misses a booking the first time. Its undo cancels all that the search finds."""
+
+    def __init__(self, visible_within: timedelta = SOON) -> None:
+        self.booked: list[str] = []
+        self.searches = 0
+
+        @compensable(undo=self._cancel, visible_within=visible_within, refusals=())
+        def reserve(what: str) -> str:
+            """Book something."""
+            self.booked.append(what)
+            return what
+
+        self.reserve = reserve
+
+    def _cancel(self, _call: Call) -> UndoResult:
+        self.searches += 1
+        is_found = self.searches > 1 and bool(self.booked)
+        if is_found:
+            self.booked.clear()
+        return UndoResult(effective=is_found)
+
+
+async def test_earlier_undos_wait_for_the_repeat_of_one_that_has_found_nothing(sagas: Countermand) -> None:
+    shop, provider = Shop(), SlowSearch(10 * SOON)
+
+    with ran(sagas, shop.tools()[1], provider.reserve, gift_wrap) as (own, report):
+        assert (report.state, shop.is_paid) == ("compensating", True)
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, provider.booked, provider.searches, shop.is_paid) == ("compensated", [], 2, False)
+
+
+async def test_a_revocation_repeats_an_undo_that_has_found_nothing(sagas: Countermand) -> None:
+    provider = SlowSearch()
+
+    with ran(sagas, provider.reserve) as (own, report):
+        ended = await settled(
+            await own.client(), await own.arevoke(report.id, by="grace", reason="a mistake", scope=ANONYMOUS)
+        )
+
+    assert (ended.state, provider.booked) == ("compensated", [])
+
+
+def test_a_thread_refuses_the_call_that_such_a_repeat_could_hit(sagas: Countermand) -> None:
+    provider = SlowSearch(timedelta(hours=1))
+
+    def book_and_fail(_state: object) -> None:
+        provider.reserve("a")
+        raise LookupError
+
+    graph = chain(book_and_fail, checkpointer=InMemorySaver())
+
+    with Countermand(provider.reserve, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        for _ in range(2):
+            with suppress(SagaRolledBack, LookupError, ToolRefused):
+                own.wrap(graph).invoke(GO, {"configurable": {"thread_id": "1"}})
+
+    assert provider.booked == ["a"]
