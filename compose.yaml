@@ -163,8 +163,9 @@ services:
     # The published heads of the audit log, which prove that nothing was removed from the database.
     volumes: ["countermand:/var/lib/countermand", "watermarks:/var/lib/countermand/audit-watermarks"]
     mem_limit: 1g
-    # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
-    stop_grace_period: 40s
+    # A worker finishes its graphs' calls, and then its other calls and undos. Each may take its tool's timeout, which
+    # is 300 s by default: raise this if yours are longer. An idle worker stops at once.
+    stop_grace_period: 660s
     healthcheck:
       # It does not check Temporal: to restart all workers would not help if Temporal is down.
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9464/metrics', timeout=5)"]
@@ -189,6 +190,7 @@ services:
     volumes: ["countermand:/var/lib/countermand:ro", "watermarks:/var/lib/countermand/audit-watermarks"]
     ports: ["127.0.0.1:${WEB_PORT}:8720"]
     mem_limit: 1g # it imports the graph
+    stop_grace_period: 660s # it runs your graph too, like a worker
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8720/api/login', timeout=5)"]
       interval: 30s

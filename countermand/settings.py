@@ -338,7 +338,10 @@ class Settings(BaseSettings):
     drain_seconds: float = Field(
         default=20,
         ge=0,
-        description="How long a worker that exits lets model and tool calls finish before others take over.",
+        description=(
+            "How long a worker that exits lets model calls finish before others take over. "
+            "Unless this is 0, a tool's call or undo gets all of its `timeout`."
+        ),
     )
     provider_rates: Annotated[str, AfterValidator(_rates)] = Field(
         default="",

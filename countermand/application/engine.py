@@ -32,6 +32,7 @@ from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.tool_activities import ApplicationContextInterceptor, ToolActivities
 from countermand.agents.langgraph.transaction.transaction import logger
+from countermand.runtime.draining import CallDrain
 from countermand.runtime.worker_versioning import deployment_of, stand_by
 from countermand.saga.execution.undo_verification import read_environment
 from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
@@ -91,7 +92,8 @@ class ApplicationEngine(TransactionEngine):
 
     Attributes:
         deployment: The version of its workers, if it has a build id.
-        drain_seconds: How much longer its exit may take, because it is a worker or serves a graph.
+        drain_seconds: How much longer its exit may take, because it is a worker or serves a graph. If that is any time,
+            the exit also waits for running calls and undos.
         owners: The ``Countermand`` objects that use it.
     """
 
@@ -128,6 +130,9 @@ class ApplicationEngine(TransactionEngine):
         )
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
+        self._call_drain = CallDrain()
+        self._call_drain.is_enabled = bool(self.drain_seconds)
+        interceptors = [self._call_drain, *interceptors]
 
         build_id = worker_options.build_id or settings.build_id
         self.deployment = deployment_of(task_queue, build_id) if build_id else None
@@ -152,7 +157,11 @@ class ApplicationEngine(TransactionEngine):
         )
         # The queue of the settings is not part of the application's version: other applications serve it too.
         shared = worker_options.shared_tools
-        self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
+        self._serve_shared = (
+            nullcontext
+            if shared is None
+            else partial(serve, shared, settings.task_queue, interceptors=[self._call_drain])
+        )
         self._read_options = partial(options_of, settings)
 
         self._interceptors = interceptors
@@ -210,6 +219,7 @@ class ApplicationEngine(TransactionEngine):
         client = await self.client()
         self._graphs[name] = graph
         self.drain_seconds = drain_seconds
+        self._call_drain.is_enabled = bool(drain_seconds)
         self._start_graphs(client)
 
     async def failure(self) -> None:
@@ -222,7 +232,10 @@ class ApplicationEngine(TransactionEngine):
         if self.running:
             self.submit(self._finish())
             # ``_finish`` may take this long, and then ``_run`` as long again to end the tasks.
-            self._thread.join(2 * (_EXIT_WITHIN.total_seconds() + self.drain_seconds))
+            patience = 2 * (_EXIT_WITHIN.total_seconds() + self.drain_seconds)
+            self._thread.join(patience)
+            while self._thread.is_alive() and self._call_drain.was_busy_within(patience):
+                self._thread.join(patience)
 
     def _run(self) -> None:
         """The engine's thread: run the loop until ``_finish`` stops it, and then end its tasks."""
@@ -240,17 +253,27 @@ class ApplicationEngine(TransactionEngine):
             return
         for task in tasks:
             task.cancel()
-        self._loop.run_until_complete(asyncio.wait(tasks, timeout=seconds))
+        self._loop.run_until_complete(self._wait_for(tasks, seconds))
+
+    async def _wait_for(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+        """Wait for tasks until a time limit, which starts again while calls are draining."""
+        _, pending = await asyncio.wait(tasks, timeout=seconds)
+        while pending and self._call_drain.was_busy_within(seconds):
+            _, pending = await asyncio.wait(pending, timeout=seconds)
 
     async def _finish(self) -> None:
         """Do what must precede an exit, within a time limit, and then let the thread stop."""
-        with suppress(TimeoutError, TemporalError):
-            async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
-                await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                # Only a short script stays for the rollbacks of dead processes. A dedicated worker exits at once.
-                if not self._worker_options.is_worker and self._is_connected():
-                    await self._finish_others(self._client.result())
+        finishing = asyncio.create_task(self._end_open_work())
+        await self._wait_for([finishing], _EXIT_WITHIN.total_seconds() + self.drain_seconds)
+        finishing.cancel()
         self._stop.set()
+
+    async def _end_open_work(self) -> None:
+        await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
+        # Only a short script stays for the rollbacks of dead processes. A dedicated worker exits at once.
+        if not self._worker_options.is_worker and self._is_connected():
+            with suppress(TimeoutError, TemporalError):
+                await self._finish_others(self._client.result())
 
     def _is_connected(self) -> bool:
         return self._client.done() and self._client.exception() is None
@@ -326,7 +349,9 @@ class ApplicationEngine(TransactionEngine):
             # ``before_exit`` has the function that stops each running worker, under the worker's queue.
             has_worker = queue in self.before_exit
             if not has_worker:
-                worker = graph_worker(client, queue, deployment=self.deployment, drain=drain)
+                worker = graph_worker(
+                    client, queue, deployment=self.deployment, drain=drain, interceptors=[self._call_drain]
+                )
                 working = asyncio.create_task(worker.run())
                 self.before_exit[queue] = partial(_stop, worker, working)
 

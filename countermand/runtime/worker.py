@@ -130,7 +130,12 @@ def build_worker(
 
 
 def graph_worker(
-    client: Client, task_queue: str, *, deployment: WorkerDeploymentConfig | None, drain: timedelta
+    client: Client,
+    task_queue: str,
+    *,
+    deployment: WorkerDeploymentConfig | None,
+    drain: timedelta,
+    interceptors: Sequence[Interceptor] = (),
 ) -> Worker:
     """A worker for the runs of a graph. Takes the arguments of ``build_worker``."""
     # A worker inherits its client's plugin. This one needs none of the plugin's workflows or connections.
@@ -140,7 +145,7 @@ def graph_worker(
         task_queue=task_queue,
         activities=[plugin_of(client).graphs.run_graph, plugin_of(client).sessions.answer_message],
         plugins=tracing_plugins(),
-        interceptors=[ActivityErrorMasker()],
+        interceptors=[*interceptors, ActivityErrorMasker()],
         deployment_config=deployment,
         build_id=None if deployment else UNVERSIONED,
         max_concurrent_activities=ACTIVITIES,

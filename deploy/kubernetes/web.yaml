@@ -12,6 +12,8 @@ spec:
       labels: {app: web}
     spec:
       automountServiceAccountToken: false
+      # It runs your graph too, and finishes its running calls like a worker. An idle pod stops at once.
+      terminationGracePeriodSeconds: 660
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000

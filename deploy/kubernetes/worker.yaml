@@ -17,6 +17,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       # How long a replaced build may take to finish its sagas. Raise it if they wait for people longer than a day.
+      # After SIGTERM, a worker also finishes its running calls, so keep this above twice your tools' longest timeout.
       terminationGracePeriodSeconds: 90000
       securityContext:
         runAsNonRoot: true

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, JsonValue, TypeAdapter
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
+from countermand.saga.model.default_timeouts import EFFECT_TIMEOUT
 from countermand.settings import Settings
 
 ROOT = Path(__file__).parents[3]
@@ -40,7 +41,8 @@ class Service(BaseModel):
 COMPOSITION = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
 SERVICES = TypeAdapter(dict[str, Service]).validate_python(COMPOSITION["services"])
 JOBS = {"temporal-schema", "temporal-namespace", "setup"}
-LONGEST_EXIT = Settings.model_fields["drain_seconds"].default + 20
+LONGEST_EXIT = 2 * (Settings.model_fields["drain_seconds"].default + EFFECT_TIMEOUT.total_seconds()) + 20
+"""The runs of graphs drain first, and then the other calls."""
 
 
 @pytest.mark.parametrize("file", ["compose.yaml", "examples/order_desk/compose.countermand.yaml"])
@@ -73,8 +75,9 @@ def test_our_services_run_commands_that_exist() -> None:
         app.parse_args(command, exit_on_error=False, print_error=False)
 
 
-def test_a_worker_has_time_to_drain() -> None:
-    assert int(SERVICES["worker"].stop_grace_period.removesuffix("s")) >= LONGEST_EXIT
+@pytest.mark.parametrize("service", ["web", "worker"])
+def test_a_worker_has_time_to_drain(service: str) -> None:
+    assert int(SERVICES[service].stop_grace_period.removesuffix("s")) >= LONGEST_EXIT
 
 
 def test_all_else_is_in_a_profile() -> None:

@@ -67,8 +67,9 @@ def test_the_containers_run_commands_that_exist() -> None:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
 
 
-def test_a_worker_has_time_to_drain() -> None:
-    deployment = next(yaml.safe_load_all((FOLDER / "worker.yaml").read_text("utf-8")))
+@pytest.mark.parametrize("file", ["web.yaml", "worker.yaml"])
+def test_a_worker_has_time_to_drain(file: str) -> None:
+    deployment = next(yaml.safe_load_all((FOLDER / file).read_text("utf-8")))
 
     assert deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= LONGEST_EXIT
 
