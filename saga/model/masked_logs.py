@@ -26,23 +26,13 @@ def masking_logger(name: str) -> logging.Logger:
 
 
 def _mask_record(record: logging.LogRecord) -> bool:
-    """Mask a record in place. One without a secret keeps its arguments and its exception, for error trackers."""
-    message = record.getMessage()
-    if (masked := masked_for_log(message)) != message:
-        record.msg = masked
-        record.args = None
-    error = record.exc_info[1] if record.exc_info else None
-    if error is not None and (text := _masked_traceback(error)):
+    """Mask a record in place. Its exception becomes a text, so that no handler can format the original."""
+    record.msg = masked_for_log(record.getMessage())
+    record.args = None
+    if record.exc_info:
+        record.exc_text = masked_for_log(logging.Formatter().formatException(record.exc_info))
         record.exc_info = None
-        record.exc_text = text
     return True
-
-
-def _masked_traceback(error: BaseException) -> str | None:
-    """An error's traceback with its secrets masked; None if it has none."""
-    text = "".join(traceback.format_exception(error)).rstrip()
-    masked = masked_for_log(text)
-    return None if masked == text else masked
 
 
 class ActivityErrorMasker(Interceptor):
@@ -60,11 +50,12 @@ class _MaskingInbound(ActivityInboundInterceptor):
             return await super().execute_activity(input)
         except Exception as error:
             is_ours = input.fn.__module__.startswith("countermand.")
-            if not is_ours or (text := _masked_traceback(error)) is None:
+            text = "".join(traceback.format_exception(error)).rstrip()
+            if not is_ours or (masked := masked_for_log(text)) == text:
                 raise
             copy = _masked_copy(error)
             # A log shows the note in place of the error's frames and causes.
-            copy.add_note(text)
+            copy.add_note(masked)
             raise copy from None
 
 

@@ -187,7 +187,8 @@ class _JsonLogFormatter(logging.Formatter):
             "logger": record.name,
             "event": record.getMessage(),
         }
-        # A record whose traceback was masked has only its text.
-        if exception := self.formatException(record.exc_info) if record.exc_info else record.exc_text:
-            line["exception"] = exception
+        # This sets ``exc_text``, which is all that our own records have of their exceptions.
+        super().format(record)
+        if record.exc_text:
+            line["exception"] = record.exc_text
         return masked_for_log(json.dumps(line, default=repr))

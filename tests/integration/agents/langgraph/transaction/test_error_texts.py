@@ -172,8 +172,8 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
         hire.invoke({})
         raise ValueError
 
-    logged = [record for record in caplog.records if "RuntimeError" in record.getMessage() or record.exc_info]
-    assert [(record.getMessage().split()[-1], bool(record.exc_info)) for record in logged] == [
+    logged = [record for record in caplog.records if "RuntimeError" in record.getMessage() or record.exc_text]
+    assert [(record.getMessage().split()[-1], bool(record.exc_text)) for record in logged] == [
         ("first", True),
         ("second", False),
     ]
