@@ -61,7 +61,7 @@ from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.owners import ownership_of_session
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.runs import describe_workflow, why_gone
 from countermand.saga.history.temporal_queries import (
     bounded_gather,
     follow_history,
@@ -141,6 +141,9 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     if await ownership_of_batch(client, session) or await records_of(client).ids_in_batch(session):
         raise taken
     if await store.read_turn(session, 1) and not await describe_workflow(client, session):
+        raise taken
+    # An erased conversation has lost its messages' keys, so a late copy of a message would take effect again.
+    if await why_gone(client, turn_id_of(session, 1)) and await records_of(client).erased_sagas(f"{session}/"):
         raise taken
     return None
 

@@ -7,6 +7,7 @@ No transaction spans these stores, so two rules make an erasure safe:
   erasure that was interrupted can simply be repeated.
 
 The audit log is append-only. It stores arguments and results as salted digests, so erasure deletes the salts.
+The ids and ends of sagas stay in it, and still stop a late copy of a request (``saga/records/erased.py``).
 """
 
 import asyncio
@@ -40,6 +41,7 @@ from countermand.saga.history.temporal_queries import (
     owner_query,
     wait_until_lists_are_current,
 )
+from countermand.saga.idempotency.once_per import anonymize_claims
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, BATCH_TYPE, COMPLETION, LATE, saga_id_of, workflow_ids_of
@@ -125,6 +127,7 @@ async def forget(
     had_salt = await _delete_salts(salts, sagas)
     await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
     batches = await erase_batches(client, owner)
+    await bounded_gather(partial(anonymize_claims, client), recorded)
     await records_of(client).erase(owner)
 
     # The listed runs are deleted last: a repeated call finds everything else through them.

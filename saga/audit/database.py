@@ -148,7 +148,7 @@ class SearchTermRow(LogTables):
 
 
 class OncePerClaimRow(LogTables):
-    """The step that last claimed a business action (``once_per``). The row is deleted with its saga's record.
+    """The step that last claimed a business action (``once_per``). The row expires with its saga's record.
 
     ``step`` is the step's number, in an envelope that opens only for this action, saga and execution.
     """

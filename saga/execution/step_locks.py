@@ -372,20 +372,39 @@ async def _release(release: LockRelease) -> None:
 async def find_once_per_status(
     tool: ToolSpec, args: JsonObject, principal: Principal, steps: Sequence[SagaStep], recovery_timeout: timedelta
 ) -> OncePerStatus:
-    """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
+    """Look up the state of a call's ``once_per`` action, without locking it.
+
+    Raises:
+        ToolRefused: The lookup has failed, or the action was done, and its result is not this call's.
+    """
     earlier = await _look_up_action(_lookup_of(tool, args, principal, steps), recovery_timeout)
     for step in steps:
         if _id_of(step) == earlier.gone:
             step.once_per.mark_gone()
     # This saga's own steps are more recent than any record of them.
-    return _among_own_steps(steps, earlier.name) or earlier
+    earlier = _among_own_steps(steps, earlier.name) or earlier
+    _check_is_repeat(earlier, tool, args)
+    return earlier
+
+
+def _check_is_repeat(earlier: OncePerStatus, tool: ToolSpec, args: JsonObject) -> None:
+    """Raise ``ToolRefused`` if an action was done, but not as this call asks: a refund of 5 euros is none of 20."""
+    if earlier.state == "withheld":
+        raise ToolRefused(f"{_same_call(tool)} was made before, and its result is not available to this user")
+    has_other_args = earlier.args not in {"", digest(args)}
+    if has_other_args and workflow.patched("once_per compares arguments"):
+        raise ToolRefused(f"{_same_call(tool)} was made before with other arguments, and stays in effect")
+
+
+def _same_call(tool: ToolSpec) -> str:
+    return f"a call with the same {', '.join(arguments_in(tool.once_per)) or 'user'}"
 
 
 async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep], recovery_timeout: timedelta) -> None:
     """Claim a step's ``once_per`` action, or give the step the earlier call's result. The step must hold its lock.
 
     Raises:
-        ToolRefused: The earlier call is undecided, in doubt, or was undone just now.
+        ToolRefused: The earlier call is undecided, in doubt, or was undone just now; or this call is not its repeat.
     """
     earlier = _among_own_steps(steps, step.once_per.action, before=step.no)
     if earlier is None:
@@ -394,7 +413,8 @@ async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep], recovery_ti
         lookup = _lookup_of(step.tool, step.args, step.call.principal, steps, claim)
         earlier = await _look_up_action(lookup, recovery_timeout)
 
-    same = f"a call with the same {', '.join(arguments_in(step.tool.once_per)) or 'user'}"
+    _check_is_repeat(earlier, step.tool, step.args)
+    same = _same_call(step.tool)
     if earlier.state == "done":
         step.forward.succeed(earlier.result)
         step.once_per.mark_duplicate()
@@ -420,7 +440,7 @@ def _among_own_steps(steps: Sequence[SagaStep], name: str, before: int | None = 
         is_done = step.forward.outcome is CallOutcome.DONE and step.undo.status is CompensationStatus.NONE
         is_earlier = before is None or step.no < before
         if is_done and is_earlier:
-            return OncePerStatus(name=name, state="done", result=step.forward.result)
+            return OncePerStatus(name=name, state="done", result=step.forward.result, args=digest(step.args))
         return OncePerStatus(name=name, state="undecided")
     return None
 

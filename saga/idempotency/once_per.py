@@ -8,7 +8,8 @@ Temporal keeps a copy of each claim, for as long as it keeps histories. Say the 
 before a refund. The copy still points to the refund's step, so a second refund of that order gets the first result.
 
 An action is ``free`` if it may be done, ``done`` if its effect stays, ``undecided`` while its call may yet be undone,
-and ``in_doubt`` if its saga has ended without a known result for the call.
+and ``in_doubt`` if its saga has ended without a known result for the call. It is ``withheld`` if it was done for
+another user, or for one who has been erased: it is not done again, and the caller does not get its result.
 
 An effect can also end outside its saga, as when a guest cancels. So a tool with a probe or a ``read`` looks for the
 effect before its result is reused. If the effect is gone, the action is free.
@@ -18,6 +19,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
@@ -39,7 +41,9 @@ from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.records.claimants import read_copy, write_copy
-from countermand.saga.records.store import SagaRecordStore
+from countermand.saga.records.claims import ERASED, claimed_actions
+from countermand.saga.records.shared_database import database_of
+from countermand.saga.records.store import SagaRecordStore, records_of
 from countermand.saga.recovery.saga_reader import query_report, workflows_of
 
 _PAUSES = tuple(Backoff(0.1).seconds(total=3))
@@ -127,6 +131,8 @@ class ActionFinder:
         self, action: OncePerLookup, name: str, records: SagaRecordStore, claimant: StepId
     ) -> OncePerStatus:
         """Return the state in which a step has left the action. Raises if the look for its effect fails."""
+        if claimant == ERASED:
+            return OncePerStatus(name=name, state="withheld")
         client = activity.client()
         is_own = claimant in action.finished
         if is_own:
@@ -138,11 +144,14 @@ class ActionFinder:
         if step is None:
             return OncePerStatus(name=name, state=recorded.state)
 
-        done = OncePerStatus(name=name, state="done", result=step.result)
+        is_same_user = step.call.principal.user == action.user
+        done = OncePerStatus(name=name, state="withheld")
+        if is_same_user:
+            done = OncePerStatus(name=name, state="done", result=step.result, args=digest(step.args))
         tool = served_tools().find(step.tool)
         # A tool that was made for one request may hold its user's account, which would not show another user's effect.
         is_shared = tool is not None and tool.name in served_tools()
-        if tool is None or not (is_shared or step.call.principal.user == action.user):
+        if tool is None or not (is_shared or is_same_user):
             return done
         # Both times are Temporal's: a worker whose clock runs ahead would end the wait too early.
         asked_at = activity.info().started_time
@@ -152,6 +161,18 @@ class ActionFinder:
         if asked_at < visible_from:
             return OncePerStatus(name=name, state="undecided", look_again_in=visible_from - asked_at)
         return OncePerStatus(name=name, state="free", gone=claimant if is_own else None)
+
+
+async def anonymize_claims(client: Client, saga_id: str) -> None:
+    """Before a saga's record is erased, replace its claims on the actions that stay done by ones that name nobody."""
+    records = records_of(client)
+    for name in await database_of(client).read(partial(claimed_actions, saga_id)):
+        claimant = await records.claimant(client, name)
+        # Another saga may have claimed the action meanwhile.
+        if claimant is None or claimant.saga_id != saga_id:
+            continue
+        if (await _left_by(client, records, claimant, name)).state != "free":
+            await records.claim(client, name, ERASED, replacing=claimant)
 
 
 def _name_of(action: OncePerLookup, namespace: str) -> str:

@@ -19,7 +19,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, why_gone
-from countermand.saga.model.errors import IdempotencyError
+from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.types import Principal
@@ -104,10 +104,22 @@ async def start_once(
             with suppress(WorkflowAlreadyStartedError):
                 await start(saga_id, {REQUEST: request.content})
                 return SagaStartResult(saga_id, is_new=True)
+        else:
+            await _check_not_erased(client, request)
 
         if await _still_counts(client, request, saga_id, closed):
             return SagaStartResult(saga_id, is_new=False)
         saga_id = next_attempt(saga_id)
+
+
+async def _check_not_erased(client: Client, request: IdempotentRequest) -> None:
+    """Raise ``CountermandError`` if a request has had its effect, and its user's data was erased since."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    if erased := await records_of(client).erased_sagas(request.name):
+        raise CountermandError(
+            f"the request was not repeated: its saga {erased[0]} has run, and was erased with its user's data"
+        )
 
 
 async def _still_counts(client: Client, request: IdempotentRequest, saga_id: str, closed: ClosedSaga | None) -> bool:

@@ -5,9 +5,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from hashlib import sha256
 from itertools import islice, product
+from operator import not_
 from typing import Literal
 
-from pydantic import JsonValue
+from pydantic import Field, JsonValue
 
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.types import FrozenModel, JsonObject, Principal
@@ -129,7 +130,7 @@ class OncePerLookup(FrozenModel):
     finished: tuple[StepId, ...] = ()
 
 
-OncePerStateName = Literal["free", "done", "undecided", "in_doubt"]
+OncePerStateName = Literal["free", "done", "undecided", "in_doubt", "withheld"]
 
 
 class OncePerStatus(FrozenModel):
@@ -139,6 +140,8 @@ class OncePerStatus(FrozenModel):
         name: The action's name, which is also that of its lock.
         state: ``free``: it has no effect. ``done``: it has, with ``result``. ``undecided``: its saga has not ended.
             ``in_doubt``: its saga has ended, and has left an effect, or may have, whose result is not known.
+            ``withheld``: it has its effect, but the result is another user's, or was erased.
+        args: The digest of the arguments with which it was ``done``. The histories of 0.6 lack it.
         look_again_in: Set if the effect was not found, but may be hidden for this long.
         gone: The step of the asking saga whose effect was found gone, if that has freed the action.
     """
@@ -146,5 +149,6 @@ class OncePerStatus(FrozenModel):
     name: str
     state: OncePerStateName
     result: JsonObject | None = None
+    args: str = Field(default="", exclude_if=not_)
     look_again_in: timedelta | None = None
     gone: StepId | None = None

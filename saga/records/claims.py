@@ -20,6 +20,9 @@ from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
 
+ERASED = StepId("", "", 0)
+"""The claimant of an action whose saga was erased with its user. It leads to nobody, and keeps the action done."""
+
 
 class OncePerClaim(NamedTuple):
     """The columns of a ``OncePerClaimRow``."""
@@ -86,6 +89,16 @@ def restore_claim(claim: OncePerClaim, connection: Connection) -> None:
     claimed = connection.scalar(select(OncePerClaimRow.claimed).filter_by(action=claim.action))
     if claimed is None or claimed < claim.claimed:
         write_claim(claim, connection)
+
+
+def claimed_actions(saga_id: str, connection: Connection) -> list[str]:
+    """Return the actions that the steps of a saga were the last to claim."""
+    return [*connection.scalars(select(OncePerClaimRow.action).filter_by(saga=saga_id))]
+
+
+def remove_erased_claims(before: int, connection: Connection) -> None:
+    """Delete the claims that were erased before a time, in microseconds since 1970. No record's expiry does that."""
+    connection.execute(delete(OncePerClaimRow).filter_by(saga=ERASED.saga_id).where(OncePerClaimRow.claimed < before))
 
 
 def _location_of(action: str, saga_id: str, execution: str) -> StorageLocation:

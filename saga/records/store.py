@@ -45,6 +45,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, jobs, statements
 from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
+from countermand.saga.records.erased import erased_sagas
 from countermand.saga.records.search import (
     HAS_EFFECT_TERMS,
     SagaFilters,
@@ -181,6 +182,11 @@ class SagaRecordStore(ClosedSagaStore):
         await self._write(partial(jobs.remove_jobs, jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP)))
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
+        await self._write(partial(claims.remove_erased_claims, self._expiry_cutoff()))
+
+    async def erased_sagas(self, prefix: str) -> list[str]:
+        """Return the erased sagas with this prefix whose requests must not run again. It scans the audit log."""
+        return await self._read(partial(erased_sagas, prefix, self._expiry_cutoff()), default=[])
 
     async def check_current(self) -> None:
         """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""

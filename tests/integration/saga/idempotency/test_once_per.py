@@ -133,11 +133,10 @@ def _failing(sagas: Countermand, table: str) -> Generator[None]:
 
 @pytest.mark.smoke
 def test_a_second_call_gets_the_first_result(sagas: Countermand, desk: Desk, ada: Principal) -> None:
-    bob = ada.model_copy(update={"user": "bob"})
     booking, first = _commit(sagas, ada, desk.book, "seat")
 
-    again, second = _commit(sagas, bob, desk.book, "seat")
-    answer = sagas.wrap(desk.agent("book:seat"), principal=bob).invoke(GO)["messages"][-2]
+    again, second = _commit(sagas, ada, desk.book, "seat")
+    answer = sagas.wrap(desk.agent("book:seat"), principal=ada).invoke(GO)["messages"][-2]
 
     assert (again, desk.made, _repeats(first), _repeats(second)) == (booking, ["seat"], [False], [True])
     assert (answer.status, answer.text) == ("success", '{"number":0}' + ALREADY_DONE)
@@ -164,6 +163,37 @@ def test_a_redelivered_request_gets_its_repeats_again(sagas: Countermand, desk: 
     assert desk.made == ["seat", "bed"]
 
 
+@pytest.mark.parametrize("in_one_saga", [True, False])
+def test_a_repeat_with_other_arguments_is_refused(sagas: Countermand, ada: Principal, *, in_one_saga: bool) -> None:
+    paid: list[int] = []
+
+    @compensable(undo=lambda call: paid.remove(call.args["cents"]), once_per="{args.order}")
+    def pay_back(order: str, cents: int) -> dict[str, str]:
+        paid.append(cents)
+        return {"order": order}
+
+    with sagas.transaction(principal=ada, rollback="on_error"):
+        pay_back("A1", 500)
+        if in_one_saga:
+            with pytest.raises(ToolRefused, match="the same order was made before with other arguments"):
+                pay_back("A1", 2000)
+
+    assert "other arguments" in _refusal(sagas, ada, pay_back, "A1", 2000)
+    assert (_repeats(_commit(sagas, ada, pay_back, "A1", 500)[1]), paid) == ([True], [500])
+
+
+@pytest.mark.parametrize("other", ["eve", None])
+def test_another_user_gets_neither_the_result_nor_a_second_effect(
+    sagas: Countermand, desk: Desk, ada: Principal, other: str | None
+) -> None:
+    _commit(sagas, ada, desk.book, "seat")
+
+    refusal = _refusal(sagas, Principal(user=other, tenant=ada.tenant), desk.book, "seat")
+
+    assert "its result is not available to this user" in refusal
+    assert desk.made == ["seat"]
+
+
 def test_values_are_compared_with_their_defaults(sagas: Countermand, ada: Principal) -> None:
     refunded: list[object] = []
 
@@ -173,9 +203,10 @@ def test_values_are_compared_with_their_defaults(sagas: Countermand, ada: Princi
         return reason
 
     with sagas.transaction(principal=ada):
-        reasons = [refund(1, reason="late"), refund("1", 1), refund(1.0, "1", "broken"), refund(1, 2)]
+        reasons = [refund(1, reason="late"), refund(1, 1, "late"), refund(1.0, reason="late"), refund(1, 2)]
 
     assert (reasons, refunded) == (["late", "late", "late", ""], [(1, 1), (1, 2)])
+    assert "other arguments" in _refusal(sagas, ada, refund, "1", "1")
     assert "single value" in _refusal(sagas, ada, refund, [1])
 
 

@@ -1,0 +1,133 @@
+"""An erased user's requests and ``once_per`` actions still happen only once."""
+
+import sqlite3
+import uuid
+from collections.abc import AsyncGenerator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from countermand import Countermand, CountermandError, Principal, SagaRolledBack
+from countermand.agents.chat.client import SessionClosed
+from countermand.cache.connection import RedisConnection
+from countermand.runtime.databases import log_location, open_checkpoints, salts_location
+from countermand.runtime.erasure import ErasureRefused, forget
+from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.temporal_queries import owner_query
+from countermand.saga.records.store import records_of
+from countermand.testing import until
+from tests.support.own_graphs import GO, Desk
+from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
+
+pytestmark = pytest.mark.real_temporal
+
+
+class Customer:
+    """A user of an application of their own."""
+
+    def __init__(self, sagas: Countermand, valkey: RedisServer) -> None:
+        self.sagas = sagas
+        self.principal = Principal(user=uuid.uuid4().hex)
+        self._valkey = valkey
+
+    async def erase(self) -> None:
+        client = await self.sagas.client()
+        settings = self.sagas.settings
+
+        async def is_erased() -> bool:
+            with (
+                closing(SaltStore(salts_location(settings))) as salts,
+                closing(open_checkpoints(settings)) as threads,
+                # An erasure is refused while a saga is still closing.
+                suppress(ErasureRefused),
+            ):
+                await forget(client, redis, salts, threads, user=str(self.principal.user))
+                return True
+            return False
+
+        async def is_deleted() -> bool:
+            return not (await client.count_workflows(owner_query(self.principal))).count
+
+        async with RedisConnection(self._valkey.url, PATIENT) as redis:
+            await until(is_erased)
+        await until(is_deleted)
+
+
+@pytest.fixture
+async def ada(sagas: Countermand, tmp_path: Path) -> AsyncGenerator[Customer]:
+    with RedisServer(valkey_program(), tmp_path) as valkey:
+        async with Countermand(name=uuid.uuid4().hex, settings=sagas.settings) as own:
+            yield Customer(own, valkey)
+
+
+def keyed(key: str) -> Any:
+    return {"configurable": {"idempotency_key": key}}
+
+
+async def test_copies_of_requests_that_had_effects_are_refused(ada: Customer, desk: Desk) -> None:
+    sagas, principal = ada.sagas, ada.principal
+    agent = sagas.wrap(desk.agent("book:run"), principal=principal)
+    failing = sagas.wrap(desk.agent("book:undone", "!"), principal=principal)
+    chatting = sagas.serve(desk.agent("book:chat"), name="chat")
+    batching = sagas.serve(desk.agent("book:batch"), name="batch")
+
+    async def run() -> None:
+        await agent.ainvoke(GO, keyed("run"))
+
+    async def block() -> None:
+        async with sagas.transaction(principal=principal, idempotency_key="block"):
+            await desk.book.ainvoke({"what": "block"})
+
+    async def chat() -> None:
+        await sagas.chat(chatting, session=principal.user, principal=principal).asay("go", idempotency_key="chat")
+
+    async def batch() -> None:
+        await sagas.arun_batch(["go"], graph=batching, principal=principal, idempotency_key="batch")
+
+    for deliver in (run, block, chat, batch):
+        await deliver()
+    with suppress(Exception):
+        await failing.ainvoke(GO, keyed("failing"))
+    await ada.erase()
+
+    for deliver in (run, block, batch):
+        with pytest.raises(CountermandError, match="was erased with its user's data"):
+            await deliver()
+    with pytest.raises(SessionClosed, match="is taken"):
+        await chat()
+    assert desk.booked == ["batch", "block", "chat", "run"]
+
+    # A request that was rolled back completely may be tried again, as before.
+    await agent.ainvoke(GO, keyed("failing"))
+    assert desk.booked.count("run") == 2
+
+
+async def test_an_action_stays_done_and_its_claim_names_nobody(ada: Customer) -> None:
+    sagas, desk = ada.sagas, Desk(once_per="{args.what}")
+
+    async def book(what: str, *, fails: bool = False) -> str:
+        async with sagas.transaction(principal=ada.principal) as saga:
+            await desk.book.ainvoke({"what": what})
+            if fails:
+                raise LookupError
+        assert saga.report
+        return saga.report.id
+
+    saga_id = await book("seat")
+    with suppress(SagaRolledBack):
+        await book("room", fails=True)
+    await ada.erase()
+
+    with pytest.raises(CountermandError, match="was made before"):
+        await book("seat")
+    await book("room")
+
+    assert desk.booked == ["room", "seat"]
+    with closing(sqlite3.connect(log_location(sagas.settings))) as database, database:
+        assert not database.execute("SELECT * FROM saga_claims WHERE saga = ?", [saga_id]).fetchall()
+        database.execute("UPDATE saga_claims SET claimed = 0 WHERE saga = ''")
+    await records_of(await sagas.client()).delete_expired()
+    await book("seat")
+    assert desk.booked == ["room", "seat", "seat"]
