@@ -148,6 +148,8 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
     if item.line.text == line.text and item.line.request != line.request:
         # The operator has probably forgotten an option, and a new id would repeat the effect.
         return f"{line.id!r} has run with another user or configuration: pass the same options as before"
+    if item.state in {TurnOutcome.UNDECLARED, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
+        return f"{line.id!r} has called an undeclared tool in saga {saga}: check its effect, and give the line a new id"
     statuses = {
         TurnOutcome.COMMITTED: "was already executed",
         TurnOutcome.KEPT: "was partly executed",
@@ -175,7 +177,8 @@ async def duplicate_check(
     # A line that was queued all along has kept other batches from running it, unless its own was cancelled.
     stayed_queued = _queued(() if batch.state.is_cancelled else batch.items)
     added = {request: line for request, line in _queued(items).items() if request not in stayed_queued}
-    # Records also cover the batches whose rows were erased, or lost in a restore.
+    # Records also cover the batches whose rows were erased, or lost in a restore. They have a line's own digest.
+    added |= {line.request_digest: line for line in added.values()}
     sagas = await records_of(batch.client).with_effects_for([*added], settings.principal.tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]
     executed = [outcome for outcome in TurnOutcome if outcome.executed]
@@ -185,7 +188,7 @@ async def duplicate_check(
         by_batch = defaultdict[str, dict[str, BatchLine]](dict)
         for other, request in (*recorded, *stored):
             if request in added and other != batch.state.id:
-                by_batch[other][request] = added[request]
+                by_batch[other][added[request].id] = added[request]
         if by_batch:
             other = min(by_batch)
             raise DuplicateLines(other, sorted(by_batch[other].values(), key=lambda line: line.number))
@@ -194,7 +197,7 @@ async def duplicate_check(
 
 
 def _queued(items: Sequence[BatchItem]) -> dict[str, BatchLine]:
-    return {item.request: item.line for item in items if item.state == jobs.QUEUED}
+    return {item.identity: item.line for item in items if item.state == jobs.QUEUED}
 
 
 def default_batch_id(file: str, lines: Sequence[BatchLine]) -> str:

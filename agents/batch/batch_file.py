@@ -163,10 +163,14 @@ class InvalidBatchLine(FrozenModel):
 
 
 class ParsedBatchFile(FrozenModel):
-    """The content of a file: the lines that can be run, and those that can't."""
+    """The content of a file: the lines that can be run, and those that can't.
+
+    ``first_values`` has the fields that the prompt names, with their values in the first line.
+    """
 
     lines: tuple[BatchLine, ...]
     bad: tuple[InvalidBatchLine, ...]
+    first_values: Mapping[str, str] = Field(default_factory=dict[str, str])
 
     def with_valid_contexts(self, graph: ServedGraph, principal: Principal) -> Self:
         """Return a copy in which the lines whose context does not fit the graph's schema count as bad."""
@@ -234,6 +238,18 @@ class LineTemplates(FrozenModel):
 
 
 _NO_TEMPLATES = LineTemplates()
+
+
+class Wording(FrozenModel):
+    """How the rows of a file became requests: the arguments of ``read_batch`` of the same names."""
+
+    prompt: str | None = None
+    templates: LineTemplates = _NO_TEMPLATES
+
+
+def distinct(wordings: Iterable[Wording]) -> tuple[Wording, ...]:
+    """Each of these wordings once, at its first place."""
+    return (*{wording.model_dump_json(): wording for wording in wordings}.values(),)
 
 
 def read_batch(
@@ -320,8 +336,9 @@ class _BatchFileParser:
         self._name = name
         self._prompt = prompt
         self._templates = templates
+        self._in_prompt = _PLACEHOLDER.findall(prompt or "")
         # The fields that the prompt or another template names.
-        placeholders = _PLACEHOLDER.findall("\n".join([prompt or "", *templates.templates]))
+        placeholders = [*self._in_prompt, *_PLACEHOLDER.findall("\n".join(templates.templates))]
         self._in_templates = [_field_name(field) for field in placeholders]
         # The check may read a script, and thousands of lines may name the same model.
         self._check_model = lru_cache(maxsize=256)(_check_model)
@@ -330,6 +347,7 @@ class _BatchFileParser:
         # The numbers of the lines that give no id, and how often each request has occurred among them.
         self._without_id: set[int] = set()
         self._occurrences: Counter[str] = Counter()
+        self._first_values: dict[str, str] = {}
 
     def batch(self) -> ParsedBatchFile:
         if not self._lines and not self._bad:
@@ -337,7 +355,8 @@ class _BatchFileParser:
         lines = self._distinct()
         if len(lines) > MAX_LINES:
             raise BatchInvalid(f"{self._name}: it has {len(lines):,} lines, but the limit is {MAX_LINES:,}: split it")
-        return ParsedBatchFile(lines=tuple(lines), bad=tuple(sorted(self._bad, key=lambda bad: bad.number)))
+        bad = sorted(self._bad, key=lambda bad: bad.number)
+        return ParsedBatchFile(lines=tuple(lines), bad=tuple(bad), first_values=self._first_values)
 
     def parse_jsonl(self, lines: Sequence[str]) -> None:
         is_first = True
@@ -498,6 +517,8 @@ class _BatchFileParser:
         if fields.id is None:
             self._without_id.add(number)
             self._occurrences[request] += 1
+        if not self._lines:
+            self._first_values = {field: str(values[field]).strip() for field in map(_field_name, self._in_prompt)}
         self._lines.append(
             BatchLine(
                 number=number,

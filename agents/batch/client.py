@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 from sqlalchemy import ColumnElement
 from temporalio.client import (
@@ -27,7 +28,7 @@ from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, a
 from countermand.agents.batch.dispatch import cancel_sagas
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import read_result
-from countermand.agents.batch.snapshot import read_snapshot
+from countermand.agents.batch.snapshot import read_snapshot, with_undeclared_calls
 from countermand.agents.batch.state import CANCELLED, BatchItem, BatchSettings, BatchState, BatchStatus, EndedAttempt
 from countermand.agents.batch.store import (
     ALL,
@@ -53,6 +54,7 @@ from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.errors import AuditError, IdempotencyError
 from countermand.saga.model.ids import BATCH, BATCH_QUEUE, RESERVED
 from countermand.saga.model.types import Principal
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.namespace_database import register_database
 from countermand.saga.recovery.stuck import StuckCause, why_stuck
 
@@ -138,7 +140,7 @@ async def start(
         again: Queue lines that another batch has. A later retry is still checked.
 
     Raises:
-        BatchConflict: The batch is running with other lines, or would have too many.
+        BatchConflict: The batch is running with other lines, would have too many, or was erased after its effects.
         LinesAlreadyExecuted: Corrected lines already had their effects.
         DuplicateLines: Another batch has one of the lines to queue; see ``BatchSettings.refuse_duplicates``.
     """
@@ -149,8 +151,13 @@ async def start(
     try:
         known = await read_snapshot(client, batch_id, ALL)
         batch = known.stored
-        items = known.items
+        items = await bounded_gather(partial(with_undeclared_calls, client), known.items)
     except BatchNotFound:
+        if erased := await records_of(client).erased_sagas(f"{batch_id}/"):
+            raise BatchConflict(
+                f"batch {batch_id!r} has run, as in saga {erased[0]}, and was erased with its user's data: "
+                "run only the lines that are left, as another batch"
+            ) from None
         batch = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue))
         items = ()
     run = await _run_unless_restored(batch)
@@ -195,7 +202,8 @@ async def resume(
     known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry), IS_QUEUED_BUT_CANCELLED)
     await _run_unless_restored(known.stored)
     settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
-    items = [item.retried_after(retry) for item in known.items]
+    items = await bounded_gather(partial(with_undeclared_calls, client), known.items)
+    items = [item.retried_after(retry) for item in items]
     check = await duplicate_check(known.stored, items, settings)
     try:
         state = await known.stored.save(

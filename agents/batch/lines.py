@@ -24,6 +24,7 @@ class BatchLine(FrozenModel):
         user: The user on whose behalf it runs, in place of the batch's.
         configurable: Values for the graph's ``config["configurable"]``.
         context: Values for the graph's runtime context.
+        known_as: The ``request_digest`` that the same row of its file has in an earlier batch, with another wording.
     """
 
     number: int = Field(ge=1)
@@ -34,6 +35,7 @@ class BatchLine(FrozenModel):
     user: str | None = Field(default=None, pattern=ID_PATTERN, exclude_if=not_)
     configurable: JsonObject = Field(default={}, exclude_if=not_)
     context: JsonObject = Field(default={}, exclude_if=not_)
+    known_as: str = Field(default="", exclude_if=not_)
 
     def principal_in(self, batch: Principal) -> Principal:
         """For whom the line acts, in a batch that this principal has started."""

@@ -22,11 +22,13 @@ from countermand.agents.batch.outcomes import (
 )
 from countermand.agents.batch.state import BatchItem, BatchState, BatchStatus
 from countermand.agents.batch.store import MAY_BE_OUTDATED, StoredBatch, load_batch
-from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait
+from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnResult
+from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.history.restore_markers import termination_reason
-from countermand.saga.history.runs import describe_workflow, read_closed
+from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.ids import BATCH
+from countermand.saga.model.reports import RollbackCause
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.records.store import records_of
 
@@ -116,6 +118,20 @@ async def with_lost_attempts(client: Client, batch_id: str, items: Iterable[Batc
         if line_id in by_id and attempt > by_id[line_id].attempt:
             by_id[line_id] = await _with_record(client, by_id[line_id], attempt)
     return [*by_id.values()]
+
+
+async def with_undeclared_calls(client: Client, item: BatchItem) -> BatchItem:
+    """Mark a line that seems undone, if it has called an undeclared tool.
+
+    A revoked line's outcome does not show that, and neither does that of a line which 0.6 has rolled back.
+    """
+    if item.state not in {TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
+        return item
+    match await read_result(client, item.saga), await read_closed(client, item.saga):
+        case (TurnResult(undeclared=True), _) | (_, ClosedSaga(cause=RollbackCause(undeclared=[_, *_]))):
+            return item.model_copy(update={"has_called_undeclared": True})
+        case _:
+            return item
 
 
 async def _with_record(client: Client, item: BatchItem, attempt: int) -> BatchItem:

@@ -9,10 +9,12 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 from functools import reduce
+from operator import not_
 from typing import NamedTuple, Self
 
 from pydantic import Field
 
+from countermand.agents.batch.batch_file import Wording, distinct
 from countermand.agents.batch.lines import BatchLine, saga_id
 from countermand.agents.batch.outcomes import Amounts, LineOutcome, MoneyMoved
 from countermand.agents.chat.served_graph import ServedGraph
@@ -73,6 +75,7 @@ class BatchItem(FrozenModel):
         is_requeued: Whether it is to get another attempt.
         is_omitted: Whether the latest file lacks it.
         cancel_reason: Why its running attempt has to roll back, if it has to.
+        has_called_undeclared: Whether an attempt that was undone has called a tool that no undo reaches.
     """
 
     batch: str
@@ -85,6 +88,12 @@ class BatchItem(FrozenModel):
     is_requeued: bool = False
     is_omitted: bool = False
     cancel_reason: str = ""
+    has_called_undeclared: bool = Field(default=False, exclude_if=not_)
+
+    @property
+    def identity(self) -> str:
+        """The digest by which other batches recognize the line."""
+        return self.line.known_as or self.request
 
     @property
     def saga(self) -> str:
@@ -106,7 +115,7 @@ class BatchItem(FrozenModel):
     def may_have_effect(self) -> bool:
         """Whether it is running, or its last attempt may have left effects. It must not be started then."""
         last = self.outcomes.get(self.attempt)
-        return last.state.executed if last else self.is_running
+        return self.has_called_undeclared or (last.state.executed if last else self.is_running)
 
     @property
     def state(self) -> str:
@@ -169,7 +178,7 @@ class BatchItem(FrozenModel):
 
     def erased(self) -> Self:
         """The line without its content. It keeps its outcomes, so that its file does not run it again."""
-        line = BatchLine(**self.line.model_dump(include={"number", "id", "model", "max_attempts"}), text="")
+        line = BatchLine(**self.line.model_dump(include={"number", "id", "model", "max_attempts", "known_as"}), text="")
         return self.omitted().model_copy(update={"line": line})
 
 
@@ -230,6 +239,7 @@ class BatchSettings(FrozenModel):
         stop_after: After how many failures the batch pauses. By default, when many in a row have one reason.
         limit: How many more lines are started before the batch pauses.
         refuse_duplicates: Whether no line is queued that another batch of the tenant has executed, or may yet.
+        wordings: Those with which its files were read, by which a later batch recognizes their rows.
     """
 
     graph: ServedGraph
@@ -242,6 +252,11 @@ class BatchSettings(FrozenModel):
     stop_after: FailureThreshold | None = None
     limit: int | None = Field(default=None, ge=1)
     refuse_duplicates: bool = False
+    wordings: tuple[Wording, ...] = Field(default=(), exclude_if=not_)
+
+    def following(self, earlier: "BatchSettings") -> Self:
+        """These settings for a batch that has had others, whose lines it may still have."""
+        return self.model_copy(update={"wordings": distinct((*earlier.wordings, *self.wordings))})
 
     @property
     def heartbeat_timeout(self) -> timedelta:
@@ -393,7 +408,7 @@ class BatchState(FrozenModel):
         """The state at the beginning of the next generation."""
         return BatchState(
             id=self.id,
-            settings=settings,
+            settings=settings.following(self.settings),
             task_queue=task_queue,
             commands=self.commands + 1,
             generation=self.generation + 1,

@@ -199,7 +199,7 @@ class StoredBatch:
             "position": item.position,
             "state": item.state,
             "account": item.line.user or "",
-            "request": item.request,
+            "request": item.identity,
             "saga": item.saga if item.attempt else None,
             "saga_state": item.saga_state,
             "may_be_outdated": item.is_running,
@@ -256,6 +256,14 @@ async def load_batch(
     items = await batch.unseal_items(rows)
     outdated = [item for item, row in zip(items, rows, strict=True) if row.may_be_outdated]
     return replace(batch, items=items, outdated=outdated)
+
+
+async def load_states(client: Client, tenant: str) -> list[BatchState]:
+    """Read the states of all batches of a tenant. Raises ``AuditError`` as ``load_batch`` does."""
+    query = select(JobRow).filter_by(namespace=client.namespace, tenant=tenant).where(JobRow.name.is_not(None))
+    rows = await database_of(client).read(lambda connection: connection.execute(query).all())
+    bodies = {_location_of_state(client, job.name, job.id, job.tenant, job.account): job.body for job in rows}
+    return await unseal_all(client, bodies, BatchState)
 
 
 async def list_batches(client: Client, condition: ColumnElement[bool] = ALL, *, limit: int | None = None) -> list[str]:

@@ -35,8 +35,8 @@ class TurnOutcome(StrEnum):
 
     @property
     def executed(self) -> bool:
-        """Whether declared effects of the turn may remain, in which case it must not run again."""
-        return self not in {TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}
+        """Whether effects of the turn may remain, in which case it must not run again."""
+        return self not in {TurnOutcome.NO_EFFECT, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}
 
     @property
     def saga_state(self) -> SagaState:

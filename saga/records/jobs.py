@@ -21,6 +21,8 @@ from countermand.saga.records.shared_database import database_of
 QUEUED = "queued"
 RUNNING = "running"
 
+_REQUESTS_PER_QUERY = 2_000
+
 Columns = Mapping[str, object]
 
 STORED_ITEM = (JobItemRow.position, JobItemRow.account, JobItemRow.may_be_outdated, JobItemRow.body)
@@ -119,6 +121,15 @@ def next_items(job: int, count: int, ended: Collection[int], connection: Connect
         busy.add(row.account)
         items.append(row)
     return items
+
+
+def stored_requests(requests: Sequence[str], connection: Connection) -> set[str]:
+    """Return those of some request digests that any item has."""
+    stored: set[str] = set()
+    for first in range(0, len(requests), _REQUESTS_PER_QUERY):
+        is_asked_for = JobItemRow.request.in_(requests[first : first + _REQUESTS_PER_QUERY])
+        stored.update(connection.scalars(select(JobItemRow.request).where(is_asked_for)))
+    return stored
 
 
 def repeated_items(job: int, executed: Collection[str]) -> Select[Any, str]:

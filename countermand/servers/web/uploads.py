@@ -15,7 +15,7 @@ from pydantic import Field, JsonValue
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
-from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, read_batch
+from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, Wording, read_batch
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.store import BatchNotFound, load_batch
 from countermand.saga.model.access import Ownership
@@ -71,6 +71,7 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
         principal=call.user.principal,
         options=chat.options,
         refuse_duplicates=not key_of(call),
+        wordings=(Wording(),),
     )
     queue = batches.queue_of_batches(chat.task_queue)
     try:

@@ -84,6 +84,16 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 
+async def test_a_reworded_prompt_runs_no_line_again(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "rides.csv").write_text("ride\nferry\n")
+
+    first = await commands.run("batch", "run", "rides.csv", "--prompt", "{ride}")
+    second = await commands.run("batch", "run", "rides.csv", "--prompt", "{ride} lounge")
+
+    assert (first.code, second.code, booked(tmp_path)) == (0, 2, ["ferry"])
+    assert "--again" in second.err
+
+
 @pytest.fixture
 async def long_batch(temporal_local: Client, tmp_path: Path) -> Commands:
     """A project with ``many.csv``. It has its own namespace, so that no later test runs the lines that remain."""

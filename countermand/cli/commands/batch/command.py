@@ -1,10 +1,11 @@
 """``countermand batch``: run a batch file, one saga per line."""
 
 import asyncio
+import io
 import re
 import sys
 import threading
-from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -25,10 +26,12 @@ from countermand.agents.batch.amendments import (
     default_batch_id,
 )
 from countermand.agents.batch.batch_file import (
+    MAX_FILE_BYTES,
     BatchInvalid,
     InvalidBatchLine,
     LineTemplates,
     ParsedBatchFile,
+    Wording,
     read_batch,
 )
 from countermand.agents.batch.report import read_failures, read_line, read_report
@@ -42,6 +45,7 @@ from countermand.agents.batch.state import (
     outcomes_to_retry,
 )
 from countermand.agents.batch.store import load_batch
+from countermand.agents.batch.wordings import with_known_rows
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import (
@@ -152,13 +156,14 @@ class LineOptions:
         tuple[str, ...], Parameter(help="Set a field of the graph's context, as in 'region={region}'.", negative="")
     ] = ()
 
-    def as_templates(self) -> LineTemplates:
-        """The templates of all but the prompt. Raises ``CommandError`` for a value without its key."""
-        return LineTemplates(
+    def as_wording(self) -> Wording:
+        """Parse the options. Raises ``CommandError`` for a value without its key."""
+        templates = LineTemplates(
             user=self.user,
             configurable=parse_assignments("--configurable", self.configurable),
             context=parse_assignments("--context", self.context),
         )
+        return Wording(prompt=self.prompt, templates=templates)
 
 
 @batch_commands.command
@@ -183,13 +188,14 @@ async def run(
     Example: countermand batch run orders.jsonl --graph app:agent --limit 5
     """
     given_settings = options.as_settings()
-    templates = each_line.as_templates()
+    wording = each_line.as_wording()
     selected = load_selected_graph(graph)
     chosen = selected.choose_model(model)
     workers = ExtraWorkers.checked(selected, graph, options.workers)
 
     with _showing_progress(f"checking {file}"):
-        read = _read(file, selected, encoding, each_line.prompt, templates)
+        parse = partial(_parse, file, _content_of(file), encoding)
+        read = _read(parse, wording, selected)
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
@@ -207,13 +213,15 @@ async def run(
             principal=owner,
             options=options_of(selected.settings),
             refuse_duplicates=True,
+            wordings=(wording,),
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
-        start = partial(batches.start, client, name, read.lines, settings, task_queue=queue, retry=options.retry)
+        lines = await with_known_rows(client, owner.tenant, read, wording, parse)
+        start = partial(batches.start, client, name, lines, settings, task_queue=queue, retry=options.retry)
         storing = f"storing {len(read.lines):,} lines"
         async with watch.pausing_if_interrupted(settings):
             try:
-                # An edited or renamed file gets another batch id by default, so its lines would take effect again.
+                # An edited, renamed or reworded file gets another batch id, so its lines would take effect again.
                 with _showing_progress(storing):
                     await start(again=again)
             except DuplicateLines as duplicates:
@@ -551,21 +559,29 @@ def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool
             stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
 
-def _read(
-    file: str, selected: SelectedGraph, encoding: str, prompt: str | None, templates: LineTemplates
-) -> ParsedBatchFile:
+def _content_of(file: str) -> bytes:
+    """A file's bytes, or enough of them to show that it is too large."""
     try:
-        templates.check_for(selected.graph)
         with nullcontext(sys.stdin.buffer) if file == STANDARD_INPUT else Path(file).open("rb") as source:
-            batch = read_batch(source, name=file, encoding=encoding, prompt=prompt, templates=templates)
-        batch = batch.with_valid_contexts(selected.graph, Principal(user=local_user()))
-        return batch.model_copy(update={"lines": selected.check_lines(batch.lines)})
-    except BatchInvalid as error:
-        raise CommandError(str(error), USAGE) from error
+            return source.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise CommandError(
             f"{file}: {error.strerror}: use a JSONL or CSV file, or - for standard input", USAGE
         ) from error
+
+
+def _parse(file: str, content: bytes, encoding: str, wording: Wording) -> ParsedBatchFile:
+    source = io.BytesIO(content)
+    return read_batch(source, name=file, encoding=encoding, prompt=wording.prompt, templates=wording.templates)
+
+
+def _read(parse: Callable[[Wording], ParsedBatchFile], wording: Wording, selected: SelectedGraph) -> ParsedBatchFile:
+    try:
+        wording.templates.check_for(selected.graph)
+        batch = parse(wording).with_valid_contexts(selected.graph, Principal(user=local_user()))
+        return batch.model_copy(update={"lines": selected.check_lines(batch.lines)})
+    except BatchInvalid as error:
+        raise CommandError(str(error), USAGE) from error
 
 
 def _stop_after(given: str | None) -> FailureThreshold | None:

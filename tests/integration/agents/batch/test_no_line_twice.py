@@ -1,0 +1,153 @@
+"""Neither another wording of a row, nor a call that no undo reaches, lets a line take effect twice."""
+
+import io
+import uuid
+from collections.abc import AsyncGenerator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from langchain_core.tools import tool
+from langgraph.graph import MessagesState
+
+from countermand import Countermand
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, LinesAlreadyExecuted
+from countermand.agents.batch.batch_file import LineTemplates, ParsedBatchFile, Wording, read_batch
+from countermand.agents.batch.state import FAILED, BatchSettings
+from countermand.agents.batch.wordings import with_known_rows
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.types import ANONYMOUS
+from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
+from tests.support.own_graphs import Desk, chain, simulated_settings
+
+WITH_IDS = "id,order,customer\na,1041,ada\nb,1042,bob\n"
+WITHOUT_IDS = "order,customer\n1041,ada\n1042,bob\n"
+PLAIN = Wording(prompt="refund {order}")
+POLITE = Wording(prompt="refund {order}, please")
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
+    async with open_shop(simulated_settings(tmp_path)) as opened:
+        await opened.start_worker()
+        yield opened
+
+
+def _parse(content: str, wording: Wording) -> ParsedBatchFile:
+    return read_batch(io.BytesIO(content.encode()), name="a.csv", prompt=wording.prompt, templates=wording.templates)
+
+
+async def run_file(shop: Shop, content: str, wording: Wording, *, stores_wording: bool = True) -> str:
+    """Do what ``batch run`` does, as a new batch. Returns its id."""
+    client = await shop.client()
+    shop.batch = uuid.uuid4().hex
+    lines = await with_known_rows(client, "default", _parse(content, wording), wording, partial(_parse, content))
+    settings = BatchSettings(graph=shop.graph, refuse_duplicates=True, wordings=(wording,) * stores_wording)
+    await batches.start(client, shop.batch, lines, settings, task_queue=batches.queue_of_batches(shop.sagas.task_queue))
+    await shop.watch()
+    return shop.batch
+
+
+@pytest.mark.parametrize("content", [WITH_IDS, WITHOUT_IDS], ids=["with ids", "without ids"])
+@pytest.mark.parametrize(
+    "reworded",
+    [
+        POLITE,
+        Wording(prompt="refund {customer}"),
+        PLAIN.model_copy(update={"templates": LineTemplates(user="{customer}")}),
+    ],
+    ids=["other words", "another field", "another user"],
+)
+async def test_a_row_is_recognized_in_another_wording(shop: Shop, content: str, reworded: Wording) -> None:
+    await run_file(shop, content, PLAIN)
+
+    with pytest.raises(DuplicateLines, match="1 line of this file"):
+        await run_file(shop, content.replace("1041", "2001").replace("ada", "eve"), reworded)
+
+    assert shop.ordered == ["refund 1041", "refund 1042"]
+
+
+@pytest.mark.parametrize("content", [WITH_IDS, WITHOUT_IDS], ids=["with ids", "without ids"])
+async def test_a_batch_that_has_not_stored_its_wording_is_recognized_by_its_first_line(
+    shop: Shop, content: str
+) -> None:
+    await run_file(shop, content, PLAIN, stores_wording=False)
+
+    with pytest.raises(DuplicateLines, match="2 lines of this file"):
+        await run_file(shop, content, POLITE)
+
+    assert shop.ordered == ["refund 1041", "refund 1042"]
+
+
+async def test_other_rows_with_the_same_ids_run(shop: Shop) -> None:
+    await run_file(shop, WITH_IDS, PLAIN)
+
+    await run_file(shop, WITH_IDS.replace("104", "200"), POLITE)
+
+    assert len(shop.ordered) == 4
+
+
+async def test_a_failed_row_runs_with_a_better_prompt_and_is_then_not_retried_with_the_old_one(shop: Shop) -> None:
+    failed = await run_file(shop, WITH_IDS, Wording(prompt="fail {order}"))
+    await run_file(shop, WITH_IDS, PLAIN)
+
+    with pytest.raises(BatchConflict, match="2 lines of this file"):
+        await batches.resume(await shop.client(), failed, retry=FAILED)
+
+    assert shop.ordered == ["refund 1041", "refund 1042"]
+
+
+class Payroll:
+    """Pays a bonus with an undeclared tool, and then books what the line says after its first word."""
+
+    def __init__(self, sagas: Countermand) -> None:
+        self.bonuses = 0
+        self.sagas = sagas
+        self.batch = uuid.uuid4().hex
+        desk = Desk()
+
+        @tool
+        def pay_bonus() -> None:
+            """Pay a bonus."""
+            self.bonuses += 1
+
+        def pay_and_book(state: MessagesState) -> None:
+            pay_bonus.invoke({})
+            for what in state["messages"][0].text.split()[1:]:
+                desk.book.invoke({"what": what})
+
+        sagas.add(desk.book)
+        self.settings = BatchSettings(graph=sagas.serve(chain(pay_and_book), name="payroll"))
+
+    async def run(self, text: str) -> None:
+        client = await self.sagas.client()
+        queue = batches.queue_of_batches(self.sagas.task_queue)
+        retry = {*FAILED, TurnOutcome.REVOKED}
+        await batches.start(client, self.batch, lines_of({"a": text}), self.settings, task_queue=queue, retry=retry)
+        await batches.resume(client, self.batch, retry=retry)
+        async for _ in batches.watch(client, self.batch):
+            continue
+
+
+@pytest.mark.parametrize("text", ["bonus", "bonus car", "bonus flight car", "bonus flight"])
+async def test_a_line_that_has_called_an_undeclared_tool_is_neither_retried_nor_corrected(
+    shop: Shop, text: str
+) -> None:
+    payroll = Payroll(shop.sagas)
+    await payroll.run(text)
+    if text == "bonus flight":
+        await shop.sagas.arevoke(f"{payroll.batch}/a", by="grace", reason="a mistake", scope=ANONYMOUS)
+
+    await payroll.run(text)
+    with pytest.raises(LinesAlreadyExecuted):
+        await payroll.run("bonus train")
+
+    assert payroll.bonuses == 1
+
+
+async def test_such_a_line_is_a_duplicate_in_another_batch(shop: Shop) -> None:
+    payroll = Payroll(shop.sagas)
+    await payroll.run("bonus")
+
+    assert await duplicates_of(await shop.client(), "renamed", lines_of({"a": "bonus"}), payroll.settings) == ["a"]
