@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Call, Countermand, SagaReport, compensable
+from countermand import Call, Countermand, SagaReport, TenantScope, compensable
 from countermand.application.engine import WorkerOptions
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.types import ANONYMOUS
 from countermand.testing import until
 from tests.support.own_graphs import Scripted
 
@@ -85,7 +84,9 @@ async def test_an_undo_is_not_cut_off_and_repeated(sagas: Countermand) -> None:
     async with old:
         async with old.transaction() as saga:
             await bank.charge.ainvoke({})
-        revoking = asyncio.create_task(old.arevoke(saga.id, by="grace", reason="a mistake", scope=ANONYMOUS))
+        revoking = asyncio.create_task(
+            old.arevoke(saga.id, by="grace", reason="a mistake", scope=TenantScope(tenant="default"))
+        )
         await until(bank.is_holding)
         revoking.cancel()
         async with new:

@@ -10,14 +10,13 @@ import pytest
 from langchain_core.tools import tool
 from langgraph.graph import MessagesState
 
-from countermand import Countermand
+from countermand import Countermand, TenantScope
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, LinesAlreadyExecuted
 from countermand.agents.batch.batch_file import LineTemplates, ParsedBatchFile, Wording, read_batch
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.batch.wordings import with_known_rows
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.saga.model.types import ANONYMOUS
 from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
 from tests.support.own_graphs import Desk, chain, simulated_settings
 
@@ -137,7 +136,9 @@ async def test_a_line_that_has_called_an_undeclared_tool_is_neither_retried_nor_
     payroll = Payroll(shop.sagas)
     await payroll.run(text)
     if text == "bonus flight":
-        await shop.sagas.arevoke(f"{payroll.batch}/a", by="grace", reason="a mistake", scope=ANONYMOUS)
+        await shop.sagas.arevoke(
+            f"{payroll.batch}/a", by="grace", reason="a mistake", scope=TenantScope(tenant="default")
+        )
 
     await payroll.run(text)
     with pytest.raises(LinesAlreadyExecuted):

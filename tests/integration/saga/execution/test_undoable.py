@@ -12,11 +12,10 @@ import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Call, Countermand, SagaReport, SagaRolledBack, ToolRefused, UndoResult, compensable
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, TenantScope, ToolRefused, UndoResult, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.recovery.undo_saga import NotRevocable
 from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, asks, chain, says
@@ -333,14 +332,15 @@ async def test_a_revocation_repeats_an_undo_that_has_found_nothing(sagas: Counte
 
     with ran(sagas, provider.reserve) as (own, report):
         ended = await settled(
-            await own.client(), await own.arevoke(report.id, by="grace", reason="a mistake", scope=ANONYMOUS)
+            await own.client(),
+            await own.arevoke(report.id, by="grace", reason="a mistake", scope=TenantScope(tenant="default")),
         )
 
     assert (ended.state, provider.booked) == ("compensated", [])
 
 
 def test_a_thread_refuses_the_call_that_such_a_repeat_could_hit(sagas: Countermand) -> None:
-    provider = SlowSearch(timedelta(hours=1))
+    provider = SlowSearch(10 * SOON)
 
     def book_and_fail(_state: object) -> None:
         provider.reserve("a")

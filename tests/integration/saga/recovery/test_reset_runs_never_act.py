@@ -11,11 +11,10 @@ from temporalio import workflow
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
-from countermand import Call, Countermand, SagaReport, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, SagaState, TenantScope, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.saga import workflow_saga
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.types import ANONYMOUS
 from countermand.testing import until
 from tests.support.sagas.resetting import reset, reset_points
 
@@ -155,7 +154,9 @@ async def test_a_revocation_that_is_reset_to_its_refund_keeps_its_one_refund(ord
     await order.start()
     await order.end("commit")
     held.add(order.id)
-    revoking = asyncio.create_task(order.sagas.arevoke(order.id, by="grace", reason="a mistake", scope=ANONYMOUS))
+    revoking = asyncio.create_task(
+        order.sagas.arevoke(order.id, by="grace", reason="a mistake", scope=TenantScope(tenant="default"))
+    )
     during_refund = await order.task_during("refund", REVOKE + order.id)
     await revoking
 
