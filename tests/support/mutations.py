@@ -147,8 +147,9 @@ EXECUTOR = {
             Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
             Change(
                 "saga/execution/step_runner.py",
-                "        await ForwardRecovery(self._ledger, step).run()\n",
-                "        await ForwardRecovery(self._ledger, step).run()\n        self._ledger.steps.append(step)\n",
+                "            await ForwardRecovery(self._ledger, step).run()\n",
+                "            await ForwardRecovery(self._ledger, step).run()\n"
+                "            self._ledger.steps.append(step)\n",
             ),
         ),
     ),
