@@ -16,6 +16,7 @@ from countermand.saga.history.steps import RecordedStep, completion_in, decode, 
 from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.locks.messages import LockResponse
 from countermand.saga.model.activity_inputs import (
+    CONFLICT,
     REFUSED,
     STEP_ID,
     CallFailure,
@@ -25,6 +26,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
+from countermand.saga.model.conflicts import NOT_UNDOABLE, Conflict
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
@@ -288,7 +290,13 @@ class _Reader:
             self._pending_undos.add(no)
             self._trace.undo_pending(no, independent=self._independent, blind=self._blind)
             return
-        self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
+        # An objection holds up the other undos, also if its own undo is independent.
+        independent = self._independent - {no} if await self._is_objection(event) else self._independent
+        self._trace.undone(no, success=success, independent=independent, blind=self._blind)
+
+    async def _is_objection(self, event: HistoryEvent) -> bool:
+        failure = event.activity_task_failed_event_attributes.failure.application_failure_info
+        return failure.type == CONFLICT and await decode(self._converter, failure.details, Conflict) == NOT_UNDOABLE
 
     async def _read_completion(self, event: HistoryEvent) -> None:
         if delivery := await completion_in(event, self._converter):
