@@ -176,8 +176,11 @@ async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_proce
         await until(is_undone)
 
 
-@pytest.mark.parametrize(("tool", "field"), [("by_argument", "qty"), ("by_result", "units")])
-def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str) -> None:
+# Arguments that can't be read stop a revocation at its check, so that it prints no state.
+@pytest.mark.parametrize(
+    ("tool", "field", "state"), [("by_argument", "qty", ""), ("by_result", "units", "needs_attention")]
+)
+def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str, state: str) -> None:
     saga_id = shop.run("shop.py", tool)
     shop.code.write_text(APP.replace(field, "renamed"))
 
@@ -185,7 +188,7 @@ def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field:
 
     assert f"the recorded {field} is no longer read" in found
     assert found.endswith("1 step could not be undone by this build.")
-    assert (shop.run("shop.py", "revoke", saga_id), shop.stock) == ("needs_attention", (5, 10))
+    assert (shop.run("shop.py", "revoke", saga_id), shop.stock) == (state, (5, 10))
 
 
 def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -> None:

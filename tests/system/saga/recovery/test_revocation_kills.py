@@ -53,14 +53,14 @@ class RestartedApplication:
     def __getattr__(self, method: str) -> Any:  # noqa: ANN401 - any method of the application
         return lambda *args: self._process.submit(_call, method, *args).result()  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType, reportUnknownVariableType]
 
-    def confirm(self, job_id: str, fault: Fault | None) -> RevocationReport:
+    def confirm(self, job_id: str, tenant: str, fault: Fault | None) -> RevocationReport:
         """After a kill, confirm the job again, as an operator would."""
         try:
-            return cast("RevocationReport", self._process.submit(_call, "confirm", job_id, fault).result())
+            return cast("RevocationReport", self._process.submit(_call, "confirm", job_id, tenant, fault).result())
         except BrokenProcessPool:
             self.kills += 1
             self._process = self._new_process()
-            return self.confirm(job_id, None)
+            return self.confirm(job_id, tenant, None)
 
     def close(self) -> None:
         self._process.shutdown()
