@@ -128,7 +128,8 @@ def test_a_missing_value_names_no_action(
         return [at, email]
 
     for guest in ("ada", "bob", "ada"):
-        with sagas.transaction(principal=Principal(user=guest)):
+        # Another user's call for the same action is refused.
+        with suppress(SagaRolledBack), sagas.transaction(principal=Principal(user=guest)):
             book_table(guest, evening, email)
 
     assert tables == booked
@@ -155,9 +156,10 @@ def test_the_default_of_a_json_schema_names_a_lock_and_an_action(sagas: Counterm
         undo=lambda _: None, locks="invoice:{args.invoice}", once_per="{args.invoice}", refusals=(ToolRefused,)
     )
     tool = declare(StructuredTool(name="pay", description="Pay.", args_schema=schema, func=pay))
-    for args in ({}, {"invoice": default}):
-        with sagas.transaction():
-            tool.invoke(args)
+    with sagas.transaction():
+        tool.invoke({})
+    with pytest.raises(SagaRolledBack, match="the same invoice was made before"), sagas.transaction():
+        tool.invoke({"invoice": default})
 
     assert requests == [{}]
     assert tool.declaration.locks_of({}, Principal()) == (f"invoice:{default}",)
