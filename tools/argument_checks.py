@@ -3,7 +3,7 @@
 A misspelled name would silently switch a protection off. So every name is checked when the tool is declared.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import is_dataclass, replace
 from datetime import datetime, time
 from decimal import Decimal
@@ -25,7 +25,7 @@ _ADVISE_TEMPLATE = 'name its values as in "order:{args.order_id}" or "cart:{prin
 _OF_RESULT = "result."
 
 
-def check_named_arguments(tool: ToolSpec, alternatives: Sequence[str]) -> None:
+def check_named_arguments(tool: ToolSpec, alternatives: Collection[str]) -> None:
     """Raise ``ToolDeclarationError`` if an option names an argument that the tool lacks, or that can't serve it."""
     arguments = defaults_of(tool.args).keys()
     for option, named in (("alternatives", alternatives), ("purchase", [tool.purchase] if tool.purchase else [])):

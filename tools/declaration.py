@@ -107,7 +107,7 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     """Apply valid options to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
     tool = _with_values(_with_results(bare, classifier), options)
     _check_combinations(tool, options)
-    check_named_arguments(tool, options.get("alternatives") or ())
+    check_named_arguments(tool, alternatives_in(options) or ())
     tool = with_template_defaults(tool)
     tool = with_trust(tool, options)
 
@@ -116,12 +116,6 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     if probe := options.get("probe"):
         tool = _with_probe(tool, probe, options.get("probe_by", "values"), classifier)
     if callable(price := options.get("price")):
-        if options.get("alternatives") is None:
-            # By default, a payment to Bob would replace a refused one to Alice.
-            raise ToolDeclarationError(
-                f"tool {tool.name!r} has a price: list the arguments that may change after a refusal, as in "
-                "alternatives=['card'], or declare alternatives=[]"
-            )
         tool = _with_price(tool, price, classifier)
     if owns := options.get("owns"):
         tool = _with_owns(tool, owns, classifier)
@@ -131,6 +125,12 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     if undoable := options.get("undoable"):
         tool = _with_undoable(tool, undoable, classifier)
     return tool
+
+
+def alternatives_in(options: AllOptions) -> frozenset[str] | None:
+    """The arguments in which a call may differ from a refused call that it replaces; None for any."""
+    declared = options.get("alternatives", ())
+    return None if declared == "any" else frozenset(declared)
 
 
 def _with_results(tool: ToolSpec, classifier: OutcomeClassifier) -> ToolSpec:

@@ -109,8 +109,8 @@ class EffectOptions(ToolOptions, total=False):
         lands_within: How long the provider may take to apply a request that has reached it; by default three minutes.
         visible_within: How long a lookup or an undo may then miss the effect; by default 10 seconds.
         interrupts_first: Whether the tool has no effect before its last ``interrupt()``.
-        alternatives: The arguments in which a later call may differ from a refused one, and still replace it. By
-            default a model may change any; a tool with a ``price`` must list them.
+        alternatives: The arguments in which a later call may differ from a refused one, and still replace it; by
+            default none. With ``"any"``, a model that has read the refusal may change all of them.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
         once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
@@ -128,7 +128,7 @@ class EffectOptions(ToolOptions, total=False):
     lands_within: _Duration
     visible_within: _Duration
     interrupts_first: bool
-    alternatives: Sequence[_Name] | None
+    alternatives: Sequence[_Name] | Literal["any"]
     locks: _Name | Sequence[_Name]
     once_per: _Name
     price: Annotated[Callable[[Call], Money | Awaitable[Money]], _TAKES_CALL] | Literal["free"] | None

@@ -65,6 +65,7 @@ from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaReply
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import ToolInvocation
+from countermand.tools.declaration import alternatives_in
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -148,10 +149,9 @@ class StepCall:
 
     def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
         """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
-        alternatives = self._invocation.tool.definition.declared.options.get("alternatives")
         traits = ToolTraits(
             parameters=parameters_of(self._tool),
-            alternatives=None if alternatives is None else frozenset(alternatives),
+            alternatives=alternatives_in(self._invocation.tool.definition.declared.options),
             uses_outbox=self._tool.outbox,
             # ``once_per`` takes a lock on its action.
             takes_locks=bool(self._tool.locks or self._tool.once_per),

@@ -271,10 +271,8 @@ class CallRecord(BaseModel):
     def may_stand_in_for(self, refused: "CallRecord") -> bool:
         """Whether this later call may be what the code did in place of a refused one, as far as declarations say."""
         alternatives = refused.traits.alternatives
-        if alternatives is None:
-            return True
-        # An empty list says that nothing replaces the call. Any other list narrows only the calls of its own tool.
-        return self.differences(refused) <= alternatives if self.tool == refused.tool else bool(alternatives)
+        # Without a list, nothing rules a fallback out. A list narrows only the calls of its own tool.
+        return not alternatives or self.tool != refused.tool or self.differences(refused) <= alternatives
 
     def check_state(self, state: dict[str, str]) -> None:
         """Check that a repeat of the call reads the same state as before, and record the digests of that state.

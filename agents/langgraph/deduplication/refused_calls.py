@@ -1,12 +1,12 @@
 """Decides which successful call replaces a refused one, so that the run can commit without the refused call.
 
-A refusal is resolved by a later success of the same tool, made after the model has read that refusal::
+A refusal is resolved by a later success of the same tool that differs only in the tool's ``alternatives``::
 
     model: book("Ritz"), book("Opera")    both are refused
     model: book("Plaza")                  refused
     model: book("Savoy")                  replaces the Plaza and one of the first two; the other needs its own success
 
-A tool's ``alternatives`` narrow this to the calls that differ only in those arguments. They apply to plain code too.
+With ``alternatives="any"``, every argument may differ, but only in the call of a model that has read the refusal.
 
 Whatever is declared, a call may be tried again with the same arguments, or with valid ones in place of invalid ones.
 And a reviewer's edit replaces its original.
