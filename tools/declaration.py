@@ -77,7 +77,7 @@ _MAY_BE_ANOTHER_CALL = (
     "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
 )
 
-_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "result": "sets"}
+_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price"}
 """The options that would do nothing without another one."""
 
 

@@ -79,7 +79,7 @@ def restorable(*, read: Callback, write: Callback, **options: Unpack[RestorableO
     Args:
         read: Returns the fields to compare and restore as JSON, or None if the object does not exist. It must not lag.
         write: Sets the fields in ``call.value``, and no others. None stands for a field that the object did not have.
-        options: See ``RestorableOptions`` and its bases. ``locks`` is required.
+        options: See ``RestorableOptions`` and its bases. ``sets`` and ``locks`` are required.
 
     Returns:
         A decorator. Put it above ``@tool``.
@@ -95,6 +95,7 @@ def restorable(*, read: Callback, write: Callback, **options: Unpack[RestorableO
         @restorable(
             read=lambda call: seats.get(call.args["seat"]),
             write=lambda call: seats[call.args["seat"]].update(call.value),
+            sets=lambda call: {"passenger": call.args["passenger"]},
             locks="seat:{args.seat}",
         )
         def assign_seat(seat: str, passenger: str) -> None:

@@ -176,7 +176,6 @@ class RestorableOptions(EffectOptions, total=False):
 
     Attributes:
         sets: Returns all fields that the call sets, as ``read`` will show them; or None if it deletes its object.
-            Without it, a lost response needs a person.
         result: After a lost response, returns what the tool would have, from ``call.value``, which ``read`` has found.
             A model needs no result, but your own code gets an error without this, unless the tool is ``-> None``.
         delete: Deletes the object. Pass it if the call may create the object.
@@ -184,7 +183,7 @@ class RestorableOptions(EffectOptions, total=False):
         undoable: Returns whether the old values may still be restored: "the order has not shipped".
     """
 
-    sets: Callback | None
+    sets: Callback
     result: Callback | None
     delete: Callback | None
     version: _Name | None

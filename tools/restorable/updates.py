@@ -10,8 +10,7 @@ reads the object before and after the call, and its undo compares these two valu
 
 Nested objects are compared by path; see ``field_paths.py``.
 
-If the call got no response, there is no value after it. The values of ``sets`` then take its place. Without ``sets``,
-any difference may be the call's work or a person's, so it is left alone and reported.
+If the call got no response, there is no value after it. The values of ``sets`` then take its place.
 
 ``read``, ``write``, ``delete`` and ``sets`` are the user's functions; see ``restorable``. ``ours`` holds the values
 that the call has written. ``step.snapshot`` is what ``before`` has returned, or later ``after``. It is None if the saga
@@ -56,7 +55,6 @@ from countermand.tools.restorable.objects import (
 )
 
 _NULL_OR_ABSENT = "write must clear a field for None; if null and absent mean the same, let read drop null fields"
-_DECLARE_SETS = "declare sets=, with the values that the call sets as read shows them"
 
 
 def with_restore(
@@ -65,7 +63,12 @@ def with_restore(
     """Give a tool the undo and the probe of ``restorable``. Raises ``ToolDeclarationError``."""
     if not tool.locks:
         raise ToolDeclarationError(f'tool {tool.name!r}: name its object, as in locks="seat:{{args.seat}}"')
-    restorer = _UpdateRestorer(reader, write, options, classifier)
+    if "sets" not in options:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: name the fields that it sets, so that its undo leaves other people's edits alone, as "
+            'in sets=lambda call: {"owner": call.args["owner"]}'
+        )
+    restorer = _UpdateRestorer(reader, write, options["sets"], options, classifier)
     return replace(
         tool,
         undo=restorer.undo,
@@ -89,16 +92,15 @@ class _UpdateRestorer:
     """The functions of one ``restorable`` tool."""
 
     def __init__(
-        self, reader: ObjectReader, write: Callback, options: AllOptions, classifier: OutcomeClassifier
+        self, reader: ObjectReader, write: Callback, sets: Callback, options: AllOptions, classifier: OutcomeClassifier
     ) -> None:
         delete = options.get("delete")
-        sets = options.get("sets")
         result = options.get("result")
         self._results = classifier.results
         self._reader = reader
         self._write = classifier.callback("write", write)
         self._delete = delete and classifier.callback("delete", delete)
-        self._sets = sets and classifier.callback("sets", sets)
+        self._sets = classifier.callback("sets", sets)
         self._result = result and classifier.callback("result", result)
 
     async def before(self, step: StepContext, args: BaseModel) -> ObjectSnapshot:
@@ -280,8 +282,8 @@ class _UpdateRestorer:
         return observed.fields
 
     async def intended(self, step: StepContext, args: BaseModel) -> JsonObject:
-        """The values that a call is to set; empty if its tool does not say."""
-        intended = self._sets and await self._sets(call_of(args, step))
+        """The values that a call is to set; empty if it deletes its object."""
+        intended = await self._sets(call_of(args, step))
         return {} if intended is None else as_fields(intended)
 
     async def _check_shows_all_fields(self, step: StepContext, args: BaseModel, current: JsonObject | None) -> None:
@@ -298,7 +300,7 @@ class _UpdateRestorer:
 
     async def _deletes(self, call: Call) -> bool:
         """Whether a call is declared to delete its object."""
-        return self._sets is not None and await self._sets(call) is None
+        return await self._sets(call) is None
 
     async def _change(
         self, step: StepContext, args: BaseModel, snapshot: ObjectSnapshot, current: JsonObject | None
@@ -316,12 +318,10 @@ class _UpdateRestorer:
             # The object is new. It counts as the call's only as far as it has the values that the call was to set.
             return _ObjectChange(old=None, ours=intended)
 
-        # At first, every field that differs now may be the call's work.
-        suspects = differing_fields(before, current)
+        # Of the fields that differ now, only those that the call was to change may be its work.
         meant_to_change = differing_fields(pick(before, intended), intended)
-        if self._sets is not None:
-            suspects = [name for name in suspects if name in meant_to_change]
-        ours = {name: intended[name] for name in suspects if name in intended}
+        suspects = [name for name in differing_fields(before, current) if name in meant_to_change]
+        ours = {name: intended[name] for name in suspects}
         return _ObjectChange(old=pick(before, suspects), ours=ours)
 
     async def _undo_update(
@@ -351,8 +351,7 @@ class _UpdateRestorer:
             return
         if change.was_read:
             raise UndoConflict(changed_by_others(conflict), conflict)
-        message = f"somebody else may have changed {conflict.names}"
-        raise UndoConflict(message if self._sets else for_developer(message, _DECLARE_SETS), conflict)
+        raise UndoConflict(f"somebody else may have changed {conflict.names}", conflict)
 
     async def _restore(
         self, call: Call, change: "_ObjectChange", fields: Sequence[FieldChange], current: JsonObject
