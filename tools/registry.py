@@ -141,11 +141,7 @@ class ToolRegistry:
         if other is tool:
             return False
         is_of_other_application = other.site.is_registered and id(other) not in self._ever_discovered
-        # A script runs twice if it calls ``uvicorn.run("app:api")``, and under Streamlit for each click.
-        own = module_of(tool) or {}
-        theirs = module_of(other) or {}
-        is_copy = own is not theirs and "__file__" in own and own["__file__"] == theirs.get("__file__")
-        return not is_of_other_application and not is_copy and is_module_level(other)
+        return not is_of_other_application and not _is_copy(tool, other) and is_module_level(other)
 
     def is_shared(self, name: str) -> bool:
         """Whether every process of this release declares a tool of this name, registered or not."""
@@ -159,21 +155,26 @@ class ToolRegistry:
         return self.find(name) is None or (name in self._only_called and not is_explicit)
 
     def record_call(self, tool: ToolSpec) -> None:
-        """Warn, once for each name, if another process would need a tool that is called, and would not find it."""
-        found = self.find(tool.name)
-        if found is tool:
+        """Check that another process could undo a call. Warns, once for each name, if it would have to wait.
+
+        Raises:
+            ToolDeclarationError: It would use another tool of the same name, which may have another account.
+        """
+        if self.find(tool.name) is tool:
             return
         # So that at least this process can revoke the saga later.
         self.discover([tool])
-        if self.find(tool.name) is tool:
+        found = self.find(tool.name)
+        if found is tool:
             self._only_called.add(tool.name)
 
         # After a crash, another process runs the tool's undo or probe, or makes its queued call.
-        is_needed = tool.undo or tool.probe or tool.outbox
-        if not is_needed or tool.name in self._warned:
+        if not (tool.undo or tool.probe or tool.outbox):
             return
-        self._warned.add(tool.name)
-        if found is None:
+        if found is not None and found is not tool:
+            _check_stands_in_for(found, tool)
+        elif tool.name not in self._warned:
+            self._warned.add(tool.name)
             logger.warning(
                 "if this process dies, no other can undo or finish its calls of %s, because the application has no "
                 "tool of that name, or several. Unless the tool holds one user's account, run this when each process "
@@ -181,12 +182,23 @@ class ToolRegistry:
                 tool.name,
                 _variable_in(module_of(tool) or {}, tool) or tool.name,
             )
-        else:
-            logger.warning(
-                "if this process dies, its calls of %s are undone with another tool of the same name: unless both use "
-                "the same account, rename one",
-                tool.name,
-            )
+
+
+def _check_stands_in_for(registered: ToolSpec, tool: ToolSpec) -> None:
+    """Raise ``ToolDeclarationError`` unless a registered tool would do for a call exactly what its own tool does."""
+    shares_callbacks = not tool.outbox and registered.site.functions[1:] == tool.site.functions[1:]
+    if not shares_callbacks and not _is_copy(registered, tool):
+        raise ToolDeclarationError(
+            f"the application has another tool named {tool.name!r}, which would undo this call after a crash, perhaps "
+            "with another account: declare the tool once and let its undo read call.principal, or rename one"
+        )
+
+
+def _is_copy(tool: ToolSpec, other: ToolSpec) -> bool:
+    """Whether two runs of one file have made the tools, as with ``uvicorn.run("app:api")``, or under Streamlit."""
+    own = module_of(tool) or {}
+    theirs = module_of(other) or {}
+    return own is not theirs and "__file__" in own and own["__file__"] == theirs.get("__file__")
 
 
 def is_module_level(tool: ToolSpec) -> bool:
