@@ -31,10 +31,10 @@ HANDOFF_DESTINATION = "__handoff_destination"
 """The entry of a tool's metadata by which ``langgraph-swarm`` and ``langgraph-supervisor`` mark their handoffs."""
 
 
-def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, object]]:
-    """The runnable of each node with its graph, also in the subgraphs that LangGraph has found in the nodes."""
-    for node in graph.nodes.values():
-        yield graph, unwrapped(node.bound)
+def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, str, object]]:
+    """The graph, name and runnable of each node, also in the subgraphs that LangGraph has found in the nodes."""
+    for name, node in graph.nodes.items():
+        yield graph, name, unwrapped(node.bound)
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
                 yield from _nodes_in(cast("AnyGraph", subgraph))
@@ -42,7 +42,7 @@ def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, object]]:
 
 def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
     """The ``ToolNode``s of a graph and its subgraphs."""
-    return (runnable for _, runnable in _nodes_in(graph) if isinstance(runnable, ToolNode))
+    return (runnable for _, _, runnable in _nodes_in(graph) if isinstance(runnable, ToolNode))
 
 
 def check_reviews(graph: AnyGraph) -> None:
@@ -50,7 +50,7 @@ def check_reviews(graph: AnyGraph) -> None:
 
     LangChain's ``HumanInTheLoopMiddleware`` sees only the calls in a model's message.
     """
-    for agent, runnable in _nodes_in(graph):
+    for agent, _, runnable in _nodes_in(graph):
         middleware = middleware_of(runnable)
         if not isinstance(middleware, HumanInTheLoopMiddleware):
             continue
@@ -110,6 +110,7 @@ class GraphTools:
         self._of_application = of_application
         self._own: Mapping[str, BaseTool] = {}
         self._tool_nodes: dict[str, ToolNode] = {}
+        self._tool_node_names: set[str] = set()
         self._handoffs: set[str] = set()
 
     def use(self, graph: AnyGraph) -> None:
@@ -119,7 +120,10 @@ class GraphTools:
             if isinstance(runnable := unwrapped(node.bound), ToolNode):
                 own.update(runnable.tools_by_name)
         self._own = own
-        self._tool_nodes.update({name: node for node in tool_nodes_in(graph) for name in node.tools_by_name})
+        for _, name, runnable in _nodes_in(graph):
+            if isinstance(runnable, ToolNode):
+                self._tool_nodes.update(dict.fromkeys(runnable.tools_by_name, runnable))
+                self._tool_node_names.add(name)
         self._handoffs.update(handoffs_in(graph))
 
     def tool_started(self, name: str, metadata: Mapping[str, object]) -> None:
@@ -134,6 +138,10 @@ class GraphTools:
     def tool_node_of(self, name: str) -> ToolNode | None:
         """The ``ToolNode`` with a tool of this name, in the graph or in one of its subgraphs."""
         return self._tool_nodes.get(name)
+
+    def is_tool_node(self, node: str) -> bool:
+        """Whether the graph, or one of its subgraphs, has a ``ToolNode`` with this name."""
+        return node in self._tool_node_names
 
     @property
     def has_tool_node(self) -> bool:

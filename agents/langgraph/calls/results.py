@@ -1,7 +1,7 @@
 """Converts a saga's reply into what the tool itself would have returned or raised.
 
 Plain code calls a tool as a function, and gets its value or its exception. A model's call has an id, and gets something
-that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
+that becomes a ``ToolMessage``; for a refusal in a ``ToolNode``, an error message. A tool with the ``response_format``
 ``content_and_artifact`` returns a pair in both cases.
 
 A tool that ``runs_on_worker`` always has its result from the record.
@@ -56,7 +56,9 @@ def restored(invocation: ToolInvocation, recorded: JsonObject, *, by_model: bool
     return _as_content(invocation, result)
 
 
-def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, *, warning: str) -> object:
+def refusal(
+    invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, *, warning: str, in_tool_node: bool
+) -> object:
     """Report a refusal: to plain code as the tool raised or returned it, and to a model as an error message.
 
     Args:
@@ -64,11 +66,13 @@ def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, 
         attempt: What the tool's code did, if it ran.
         error: The refusal in the saga's words.
         warning: A text to add for a model.
+        in_tool_node: Whether LangGraph's ``ToolNode`` makes the call. Other code may rely on the tool's exception.
     """
     call_id = invocation.call_id
     if call_id is None and attempt.refused:
         return attempt.refused[0]
-    if call_id is None or _is_left_to_graph(invocation, attempt):
+    is_left_to_node = not in_tool_node and _plain_tool_raises(invocation, attempt)
+    if call_id is None or is_left_to_node or _is_left_to_graph(invocation, attempt):
         raise attempt.raised or ToolRefused(error)
 
     message = message_in(attempt.refused[0]) if attempt.refused else None
@@ -79,6 +83,12 @@ def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, 
         return attempt.refused[0]
     text = masked_refusal(without_detail(_text_of_refusal(invocation, attempt, error))) + warning
     return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
+
+
+def _plain_tool_raises(invocation: ToolInvocation, attempt: ToolAttemptResult) -> bool:
+    """Whether the tool without its declaration would have raised, and not have handled its own error."""
+    is_handled = isinstance(attempt.raised, ToolException) and invocation.tool.handle_tool_error
+    return attempt.raised is not None and not is_handled
 
 
 def _is_left_to_graph(invocation: ToolInvocation, attempt: ToolAttemptResult) -> bool:

@@ -286,7 +286,9 @@ class StepCall:
         if reply.result is None:
             # A hand-written tool node passes the error's text on to its model.
             reason = without_detail(reply.error) if self._by_model else reply.error
-            return results.refusal(self._invocation, attempt, reason, warning=self._warning())
+            return results.refusal(
+                self._invocation, attempt, reason, warning=self._warning(), in_tool_node=self._task.is_tool_node
+            )
         if attempt.returned:
             # The code has run in this process, so the caller gets the original object, and not a copy from its record.
             return attempt.returned[0]

@@ -36,6 +36,7 @@ class TaskContext:
         messages: The messages of its graph's state.
         outer: The execution within which it runs, if any.
         refusals_in_prompt: Returns the identities of the refusals that its graph's model has read last.
+        is_tool_node: Whether its node is known to be LangGraph's ``ToolNode``, and not the application's own code.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it has paused the run. The task must then end with these interrupts, even
             if its code swallows the call's own. The tuple is empty if a parallel task raises the approval request.
@@ -52,6 +53,7 @@ class TaskContext:
     messages: Sequence[object] = ()
     outer: "TaskContext | None" = None
     refusals_in_prompt: Callable[[], Collection[str]] = tuple
+    is_tool_node: bool = False
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
     finished: set[str] = field(default_factory=set[str])

@@ -528,13 +528,15 @@ class TaskTracker(GraphCallbackHandler):
         self._check_plain_functions(graph, may_call)
 
         resumable_id = task_id if graph.resumable else None
+        only_call = _only_call(inputs)
         task = TaskContext(
             position,
             resumable_id,
-            _only_call(inputs),
+            only_call,
             graph.messages,
             outer.task if outer else None,
             refusals_in_prompt=lambda: graph.refusals_in_prompt,
+            is_tool_node=only_call is not None or self._transaction.graph_tools.is_tool_node(node),
         )
         self._tasks[task_id] = task
         if caller:
