@@ -118,11 +118,13 @@ class ArgumentDigests(FrozenModel):
     Attributes:
         values: A digest of each argument.
         state: A digest of each field of the graph's state, and each injected argument, that the tool received.
+        unnamed: For the call of a tool that does not exist, a digest of each argument without its name.
         edited_from: The fingerprint of the model's own arguments, if a reviewer edited them.
     """
 
     values: dict[str, str] = Field(default_factory=dict[str, str])
     state: dict[str, str] = Field(default_factory=dict[str, str])
+    unnamed: frozenset[str] | None = None
     edited_from: str = ""
 
 
@@ -308,6 +310,14 @@ class CallRecord(BaseModel):
         self.digests = self.digests.model_copy(update={"values": digests_by_name(args)})
         self.description = description
 
+    def record_unknown_tool(self, args: JsonObject) -> None:
+        """Record that no tool has the call's name."""
+        self.digests = self.digests.model_copy(update={"unnamed": _unnamed_digests(args)})
+
+    def is_renamed_by(self, args: JsonObject) -> bool:
+        """Whether this call of an unknown tool is made again with these arguments, whose names may differ too."""
+        return self.digests.unnamed is not None and self.digests.unnamed <= _unnamed_digests(args)
+
     def describe(self, description: str) -> None:
         """Record how the call is shown."""
         self.description = description
@@ -476,6 +486,10 @@ def fingerprint_of(args: JsonObject | None) -> str:
 def digests_by_name(args: JsonObject) -> dict[str, str]:
     """The digest of each of a call's arguments."""
     return {name: fingerprint_of({name: value})[-8:] for name, value in args.items()}
+
+
+def _unnamed_digests(args: JsonObject) -> frozenset[str]:
+    return frozenset(fingerprint_of({"": value})[-8:] for value in args.values())
 
 
 def follows(later: CallRecord, earlier: CallRecord, site: CallSite) -> bool:

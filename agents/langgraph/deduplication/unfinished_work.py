@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from pydantic import JsonValue
+from pydantic import ConfigDict, JsonValue
 
 from countermand.agents.langgraph.task_positions import (
     CALLED,
@@ -31,7 +31,6 @@ from countermand.agents.langgraph.task_positions import (
     is_handled,
     is_within,
 )
-from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import FrozenModel, JsonObject
 
 _RETURNED = -1
@@ -95,11 +94,13 @@ class EarlyStop(FrozenModel):
 class _UnfinishedWorkState(FrozenModel):
     """The state of ``UnfinishedWork``, as the saga stores it."""
 
+    # A saga that 0.6 has begun may have further fields.
+    model_config = ConfigDict(extra="ignore")
+
     stops: tuple[EarlyStop, ...] = ()
     midway: tuple[AgentId, ...] = ()
     waiting: tuple[tuple[TaskPosition, str], ...] = ()
     asked: tuple[tuple[AgentId, tuple[str, ...]], ...] = ()
-    unknown_names: tuple[str, ...] = ()
     rejected_handoffs: tuple[EarlyStop, ...] = ()
 
 
@@ -122,8 +123,6 @@ class UnfinishedWork:
         self._waiting: dict[TaskPosition, str] = {}
         # For each agent, the tools with effects that its last response calls.
         self._asked: dict[AgentId, tuple[str, ...]] = {}
-        # As digests, since a name that a model has made up may contain personal data.
-        self._unknown_names: set[str] = set()
         self._lock = threading.Lock()
 
     def dump(self) -> JsonObject:
@@ -134,7 +133,6 @@ class UnfinishedWork:
                 midway=tuple(sorted(self._midway)),
                 waiting=tuple(self._waiting.items()),
                 asked=tuple(self._asked.items()),
-                unknown_names=tuple(sorted(self._unknown_names)),
                 rejected_handoffs=self.rejected_handoffs,
             )
             return state.model_dump(mode="json", exclude_defaults=True)
@@ -147,7 +145,6 @@ class UnfinishedWork:
             self._midway = set(state.midway)
             self._waiting = dict(state.waiting)
             self._asked = dict(state.asked)
-            self._unknown_names = set(state.unknown_names)
             self.rejected_handoffs = state.rejected_handoffs
 
     def stop(self, stop: EarlyStop) -> None:
@@ -226,18 +223,6 @@ class UnfinishedWork:
             self._asked.pop(agent, None)
             if names := tuple(sorted(set(tools))):
                 self._asked[agent] = names
-
-    def add_unknown_name(self, name: str) -> None:
-        """Record that a model has called a name for which its own release had no tool.
-
-        A later release can then tell such a made-up name from a tool that it has removed.
-        """
-        with self._lock:
-            self._unknown_names.add(digest(name)[-8:])
-
-    def was_unknown(self, name: str) -> bool:
-        """Whether ``add_unknown_name`` recorded this name, in this process or an earlier one."""
-        return digest(name)[-8:] in self._unknown_names
 
     @property
     def asked_tools(self) -> list[str]:

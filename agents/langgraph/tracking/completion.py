@@ -13,10 +13,11 @@ normally, and the graph acted on that response. These agents are not, although t
 A tool with ``return_direct``, a structured response and a handoff are normal ends: the model has chosen them.
 
 An early end is recorded as an ``EarlyStop``, and a call with an effect that never reaches its tool as a refusal. By
-default, either one prevents the commit. Any tool without a declared effect counts as a read.
+default, either one prevents the commit. Any tool without a declared effect counts as a read. A tool that does not exist
+may stand for an effect, so its call is a refusal too, until the model passes the same values to one that does.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import takewhile
@@ -114,7 +115,9 @@ class CompletionTracker:
         settled_calls: The ids of the calls with which that turn's messages end. Its saga has judged them.
     """
 
-    def __init__(self, transaction: Transaction, may_end_early: Collection[str]) -> None:
+    def __init__(
+        self, transaction: Transaction, may_end_early: Collection[str], counts_as_read: Callable[[str], bool]
+    ) -> None:
         self.continues = False
         self.begins_turn = False
         self.settled_calls: Collection[str | None] = ()
@@ -122,6 +125,7 @@ class CompletionTracker:
         self._call_log = transaction.call_log
         self._tools = transaction.graph_tools
         self._may_end_early = may_end_early
+        self._counts_as_read = counts_as_read
         self._open: dict[_CallKey, _RequestedToolCall] = {}
         self._closed: set[_CallKey] = set()
         # The names that are tools for an agent, because its earlier calls of them were answered.
@@ -169,9 +173,7 @@ class CompletionTracker:
             if all(tool != name for tool, _ in self._open.copy()):
                 self._call_log.model_requested(agent_node.position, name)
             self._open[name, call["id"]] = _RequestedToolCall(call, agent_node.graph, agent_node)
-            if not self._tools.is_known(name):
-                # ``_may_be_removed`` needs to know that this release had no such tool either.
-                unfinished.add_unknown_name(name)
+            self._retry_unknown(call, agent_node.graph)
             if self._has_effect(call, agent_node.graph) and self._transaction.is_shared(name):
                 needed_tools.append(name)
         # A release that lacks one of these tools must not resume the run. That can't be required of a tool which is
@@ -182,6 +184,14 @@ class CompletionTracker:
             # The calls of a truncated response are refused, and the model is then called again.
             has_calls = bool(response.tool_calls or response.invalid_tool_calls)
             self.stop(agent_node, reason, may_be_retried=has_calls)
+
+    def _retry_unknown(self, call: ToolCall, graph: TrackedGraphRun) -> None:
+        """Let a model's call take the place of one of an unknown tool. If it fails too, that is its own refusal."""
+        args: JsonObject = to_jsonable_python(call["args"], fallback=str)
+        for record in self._call_log.calls_within(graph.parent, graph.name):
+            if record.is_refused and record.is_renamed_by(args):
+                record.supersede()
+                return
 
     def model_failed(self, agent_node: AgentNode, error: BaseException) -> None:
         """Record a failed model call. A middleware or the node may turn the error into a normal message."""
@@ -280,13 +290,15 @@ class CompletionTracker:
             if answer is None:
                 self._close_original_of(call, asking, graph)
                 self._open.setdefault(key, _RequestedToolCall(call, graph))
-            elif self._has_effect(call, graph) or self._may_be_removed(call, answer):
+            elif self._has_effect(call, graph) or self._may_stand_for_effect(answer):
                 # The answers that new input brings along are those of earlier sagas.
                 is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
                 answered = self._as_answered(call, answer)
                 if is_of_this_saga and (answered == call or self._has_effect(answered, graph)):
                     # The call log ignores this if the call reached its tool. The previous superstep wrote the result.
-                    self._refuse(answered, graph, step - 1, f"{answer.text:.200}")
+                    record = self._refuse(answered, graph, step - 1, f"{answer.text:.200}")
+                    if record and is_for_unknown_tool(answer):
+                        record.record_unknown_tool(self._arguments(call, graph))
                 self._close(key)
             else:
                 self._record_tool_result(answer)
@@ -374,15 +386,9 @@ class CompletionTracker:
         elif requested.progress == "asked" and self._is_tool(requested.agent_node.agent, name):
             self.stop(requested.agent_node, f"the run ended before the agent's call of {name} was made")
 
-    def _may_be_removed(self, call: ToolCall, answer: ToolMessage) -> bool:
-        """Whether a call may be one of a tool that a release has removed, rather than of a name that a model made up.
-
-        Say a model asks for ``pay``, and its process dies before the saga hears of that. The next release has no
-        ``pay``, and continues the run. Nothing tells whether that tool had an effect, so its call counts as refused.
-        """
-        return (
-            self.continues and is_for_unknown_tool(answer) and not self._call_log.unfinished.was_unknown(call["name"])
-        )
+    def _may_stand_for_effect(self, answer: ToolMessage) -> bool:
+        """Whether a call's tool does not exist: a model has misspelled it, or a release has removed it."""
+        return is_for_unknown_tool(answer) and not self._counts_as_read(answer.name or "")
 
     def _record_tool_result(self, answer: ToolMessage) -> None:
         """Record the answer to a call whose tool has no effect."""
@@ -438,24 +444,25 @@ class CompletionTracker:
         )
         self._call_log.unfinished.stop(stop)
 
-    def _refuse(self, call: ToolCall, graph: TrackedGraphRun, step: int, why: str) -> None:
+    def _refuse(self, call: ToolCall, graph: TrackedGraphRun, step: int, why: str) -> CallRecord | None:
         """Record a refusal for a call that no task made, and that therefore has no position of its own."""
         requested = self._open.get((call["name"], call["id"]))
         is_from_checkpoint = requested is None or requested.agent_node is None
         if is_from_checkpoint and (self._call_log.replays or call["id"] in self.settled_calls):
             # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
             # alternative has replaced would look blocked.
-            return
+            return None
         tool = name_index.current_name(call["name"])
         args = self._arguments(call, graph)
         position = (*graph.parent, PositionSegment(graph.name, step, "blocked"))
         record = self._call_log.add_blocked(position, tool, args, call["id"] or "")
         if record is None:
-            return
+            return None
         record.describe(describe_call(tool, args))
         is_optional = self._tools.is_optional(tool, in_subgraph=bool(graph.parent))
         record.apply_rollback_option(may_be_refused=graph.may_continue or is_optional)
         record.refuse(masked(f"{call['name']}: {why}"))
+        return record
 
     def _close(self, key: _CallKey) -> None:
         self._open.pop(key, None)

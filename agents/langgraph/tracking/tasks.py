@@ -143,7 +143,9 @@ class TaskTracker(GraphCallbackHandler):
         self.countermand_scope = outer.nested(options, self._tasks)
         self.root = root
         self.output: object = None
-        self.completion = CompletionTracker(outer.transaction, options.may_end_early)
+        self.completion = CompletionTracker(
+            outer.transaction, options.may_end_early, lambda name: self._innermost_scope().counts_as_read(name)
+        )
         self.pauses = PauseTracker(options.on_interrupt, outer.transaction.call_log, self.completion)
         self.superstep_shift: SuperstepShift | None = None
         self.at_breakpoints: list[SubgraphRun] = []

@@ -364,6 +364,8 @@ def _advice_on_refusal(call_log: CallLog, refused: CallRecord) -> str:
     Say plain code was refused ``book(hotel="Ritz")``, and ``book(hotel="Plaza")`` then succeeded. The advice is to
     declare ``alternatives=['hotel']``.
     """
+    if refused.digests.unnamed is not None:
+        return f"if {refused.tool} stands for a tool without an effect, list it or a pattern in wrap(reads=[...])"
     if_independent = (
         f"if a run may commit without {refused.tool}, declare it with optional=True; if all calls are independent, "
         'pass rollback="on_error"'
