@@ -46,6 +46,9 @@ AnyGraph: TypeAlias = Pregel[Any, Any, Any, Any]
 T = TypeVar("T")
 
 CACHE = "__pregel_cache"
+STRUCTURED_RESPONSE = "structured_response"
+"""The field of an agent's state with its answer in the ``response_format``."""
+
 CHECKPOINTER = "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 

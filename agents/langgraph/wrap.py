@@ -27,6 +27,7 @@ from countermand.agents.langgraph.calls.scope import CallScope, task_ids
 from countermand.agents.langgraph.graph_tools import check_reviews, tools_in
 from countermand.agents.langgraph.internals import (
     CACHE,
+    STRUCTURED_RESPONSE,
     AnyGraph,
     as_output,
     check_supported,
@@ -429,6 +430,9 @@ class _SagaStream:
         if isinstance(messages, list):
             added = notice_messages(messages, report, finished.notice)
             state = {**state, "messages": [*messages, *added]}
+            if STRUCTURED_RESPONSE in state:
+                # It was written before the rollback, and may confirm what is undone.
+                state[STRUCTURED_RESPONSE] = None
 
         # A state that is returned without the notice would look like a success.
         lacks_notice = state is not None and not added

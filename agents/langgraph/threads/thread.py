@@ -46,6 +46,7 @@ from countermand.agents.langgraph.internals import (
     CHECKPOINTER,
     CLEAR_RESUME,
     NO_TASK,
+    STRUCTURED_RESPONSE,
     AnyGraph,
     awaited_nodes,
     has_failed_with,
@@ -447,7 +448,7 @@ class GraphThread:
         messages = await self.messages(caller)
         added = in_form_of(messages, notice_messages(messages, report, notice))
         if added:
-            await self.append(added, caller, {"run_id": run_id or report.id})
+            await self.append(added, caller, {"run_id": run_id or report.id}, clears=[STRUCTURED_RESPONSE])
         return bool(added)
 
     async def close_calls(self, caller: WaitingCaller, *, run_id: object) -> None:
@@ -478,7 +479,9 @@ class GraphThread:
             return False
         return first.tool_call_id in unanswered_calls(await self.messages(caller))
 
-    async def append(self, added: Sequence[object], caller: WaitingCaller, metadata: dict[str, object]) -> None:
+    async def append(
+        self, added: Sequence[object], caller: WaitingCaller, metadata: dict[str, object], *, clears: Sequence[str] = ()
+    ) -> None:
         """Append to the state's ``messages``, and drop the tasks that would run next.
 
         Args:
@@ -486,13 +489,15 @@ class GraphThread:
             caller: Uses the checkpointer.
             metadata: Has the server's ``run_id`` of the run that the messages are about. The server deletes a run's
                 checkpoints by it, and LangGraph drops the input of a run whose id is on the last checkpoint.
+            clears: The fields that the messages make untrue. Those that the state has become None.
         """
         # Without a reducer, an update replaces the whole list.
         has_reducer = not isinstance(self.graph.channels["messages"], LastValue)
         kept = [] if has_reducer else await self.messages(caller)
         # An update as one of the graph's own nodes would run that node's conditional edges.
         graph = copy(self.graph)
-        writer = NodeBuilder().subscribe_only("messages").write_to("messages").build()
+        cleared = {name: lambda _: None for name in clears if name in graph.channels}
+        writer = NodeBuilder().subscribe_only("messages").write_to("messages", **cleared).build()
         graph.nodes = {**graph.nodes, WRITER: writer}
 
         async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:

@@ -29,12 +29,13 @@ from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.deduplication.call_record import CallRecord, fingerprint_of
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
-from countermand.agents.langgraph.internals import is_for_unknown_tool
+from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE, is_for_unknown_tool
 from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition, is_below
 from countermand.agents.langgraph.tool_arguments import without_defaults
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.models.finish_reasons import why_incomplete
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
 from countermand.tools import name_index
@@ -216,7 +217,7 @@ class CompletionTracker:
             call_id: name for (name, call_id), requested in self._open.copy().items() if requested.progress == "asked"
         }
         for update in _updates_in(output):
-            if "structured_response" in update:
+            if STRUCTURED_RESPONSE in update:
                 # An agent acknowledges its structured response as if that were a tool's call.
                 continue
             for answer in _tool_messages_in(update):
@@ -319,6 +320,17 @@ class CompletionTracker:
             if was_under_review and original.graph is graph and key not in kept:
                 self._close(key)
                 return
+
+    def check_structured_response(self, graph: TrackedGraphRun) -> None:
+        """Fail the run if a graph's structured response was written together with a call that was then refused.
+
+        The model has not read that refusal, so its response may confirm the call.
+        """
+        unread = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
+        for record in self._call_log.calls_within(graph.parent, graph.name):
+            is_optional = self._tools.is_optional(record.tool, in_subgraph=bool(graph.parent))
+            if record.is_refused and record.is_answered_in(unread) and not is_optional:
+                self._transaction.fail(ToolRefused(record.refusal))
 
     def graph_ended(self, graph: TrackedGraphRun, *, failed: bool) -> None:
         """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""

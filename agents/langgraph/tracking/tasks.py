@@ -36,6 +36,7 @@ from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId
 from countermand.agents.langgraph.internals import (
+    STRUCTURED_RESPONSE,
     ScratchpadCounters,
     current_messages,
     has_memory,
@@ -214,6 +215,8 @@ class TaskTracker(GraphCallbackHandler):
             # The output of a paused task may have a fallback's answers, which the resumed run replaces.
             if not graph.interrupted or all(task.pause is None for task in self._tasks.copy().values()):
                 self._read_messages(graph, outputs, graph.step + 1)
+            if not graph.interrupted and _has_structured_response(outputs):
+                self.completion.check_structured_response(graph)
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
             self._pause_for_approval(attempt)
@@ -756,6 +759,10 @@ class TaskTracker(GraphCallbackHandler):
 def is_failure(error: BaseException | None) -> bool:
     """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
     return error is not None and not isinstance(error, GraphBubbleUp) and not is_pause(error)
+
+
+def _has_structured_response(output: object) -> bool:
+    return isinstance(output, dict) and cast("dict[str, object]", output).get(STRUCTURED_RESPONSE) is not None
 
 
 def _is_in_handler(attempt: _TaskAttempt) -> bool:
