@@ -312,7 +312,7 @@ class NothingToResume(CountermandError, RuntimeError):
 
 
 class AccessDenied(CountermandError):
-    """A message was sent to the conversation of another user or tenant. Nothing was done.
+    """A message was sent to the conversation or thread of another user or tenant. Nothing was done.
 
     Example::
 

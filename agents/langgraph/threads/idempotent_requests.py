@@ -93,6 +93,7 @@ class RequestDeduplicator:
         self._transaction = transaction
         self._thread = thread
         self._start = start
+        self._principal: Principal | None = None
         self._answer_keys: AnswerKeys | None = None
         # Identifies an answer that has a key of its own, by that key and its content.
         self._answer_name = ""
@@ -100,11 +101,13 @@ class RequestDeduplicator:
     async def principal(self, caller: WaitingCaller) -> Principal:
         """Return the principal for whom the run acts."""
         source = self._transaction.options.principal
-        if callable(source):
+        if not callable(source):
+            return source or self._transaction.saga_client.start.principal
+        if self._principal is None:
             # The function is the application's, and may read its context variables.
             start = self._start
-            return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
-        return source or self._transaction.saga_client.start.principal
+            self._principal = await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
+        return self._principal
 
     async def first_result(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> FinalRunOutput | None:
         """Return the result of the first delivery; None if this run is the first, and has begun the saga of its key."""

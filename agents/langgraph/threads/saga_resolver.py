@@ -11,6 +11,8 @@ on the new run's input::
 
 An answer to a pause that has ended a turn is a new message too, although it resumes the paused task.
 
+A thread belongs to the first principal that runs on it, and a run for another is refused before any of this.
+
 The run then writes its own saga ref into its checkpoints, for the next run. It also inherits what the thread's earlier
 runs spent, and their taint.
 """
@@ -58,10 +60,10 @@ from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTrac
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import WaitingCaller
-from countermand.saga.model.errors import AnswerConflict, CountermandError, NothingToResume
+from countermand.saga.model.errors import AccessDenied, AnswerConflict, CountermandError, NothingToResume
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.reports import SagaReport, is_unresolved
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.workflows.messages import PauseRequest
 from countermand.tools import name_index
@@ -100,6 +102,7 @@ class SagaResolver:
         self._tracker = tracker
         self._deduplicator = deduplicator
         self._taint_store = taint_store
+        self._owner = ANONYMOUS
         # The interrupts that this run removed from the thread, by task id.
         self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
         # The id that a server, such as LangGraph's Agent Server, has given to the run.
@@ -120,10 +123,12 @@ class SagaResolver:
         """Read where the run starts from; None for a thread that no wrapped graph has run on.
 
         Raises:
+            AccessDenied: The thread belongs to another principal.
             NothingToResume: The input is an answer, and there is no checkpoint to resume.
         """
         await self.markers.run_begins(caller)
         origin = await self.thread.origin(caller)
+        await self._check_owner(origin, caller)
         is_answer = isinstance(self.input, Command) and self.input.resume is not None
         if is_answer and not await self._has_checkpoint(caller):
             # LangGraph would start a new run without input, whose first interrupt could consume this resume value.
@@ -132,6 +137,25 @@ class SagaResolver:
                 "config's ids, and use a checkpointer that outlasts a restart and that all processes share"
             )
         return origin and replace(origin, is_answered=is_answer)
+
+    async def _check_owner(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
+        """Raise ``AccessDenied`` if the thread is another principal's. An anonymous thread is nobody's yet."""
+        thread = self.thread
+        # A checkpoint that the run names may be older than the thread's owner, or may not exist.
+        head = await replace(thread, checkpoint_id=None).origin(caller) if thread.checkpoint_id else origin
+        if head is not None:
+            self._owner = head.saga_ref.owner or await self._principal_of(head.saga_ref.saga)
+        if self._transaction.options.principal is None:
+            # The application does not tell users apart here, as in its own job that resumes their runs.
+            return
+        principal = await self._deduplicator.principal(caller)
+        if self._owner not in {ANONYMOUS, principal}:
+            raise AccessDenied(f"the thread {thread.id!r} belongs to another principal: use a new thread_id")
+        self._owner = principal
+
+    async def _principal_of(self, saga_id: str) -> Principal:
+        progress = await self._transaction.saga(saga_id).progress() if self._may_meet_saga else None
+        return progress.principal if progress else ANONYMOUS
 
     async def _has_checkpoint(self, caller: WaitingCaller) -> bool:
         """Whether the run starts from a checkpoint. Call this once the thread's origin has been read."""
@@ -519,6 +543,7 @@ class SagaResolver:
         return CheckpointSagaRef(
             saga=transaction.saga_client.id,
             run=self._tracker.root.name,
+            owner=self._owner,
             # ``owned`` has the ids that tools have returned. The next run finds those in the thread's messages.
             earlier=transaction.earlier.policy_state.model_copy(update={"owned": ()}),
             may_stay_open=transaction.options.keep_open is not None,

@@ -65,7 +65,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import (
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, Overloaded
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject, Principal
 from countermand.saga.policy.limits import SessionPolicyState
 
 SAGA_REF_KEY = "countermand"
@@ -101,6 +101,7 @@ class CheckpointSagaRef(FrozenModel):
         format: The version of these fields. The first is not written.
         saga: The id of the run's saga.
         run: The run's name in the positions of its calls. A run that resumes it takes the same name.
+        owner: The principal to whom the thread belongs; None if 0.6 has written the checkpoint.
         earlier: What the thread has spent and read before the run.
         may_stay_open: Whether the saga may wait for the thread's next message (``keep_open``).
         committed: The last committed sagas, so that the thread learns if one is revoked.
@@ -117,6 +118,7 @@ class CheckpointSagaRef(FrozenModel):
     format: Literal[1] = 1
     saga: str
     run: str
+    owner: Principal | None = None
     earlier: SessionPolicyState = SessionPolicyState()
     may_stay_open: bool = False
     committed: tuple[str, ...] = ()
