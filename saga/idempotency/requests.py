@@ -36,12 +36,14 @@ class IdempotentRequest:
     Attributes:
         application: The application's task queue. Each application and each principal has its own keys.
         content: The digest of what is asked for.
+        sender: If the principal names no user, the digest of what else tells users apart.
     """
 
     key: str
     application: str
     principal: Principal
     content: str
+    sender: str = ""
 
     def __post_init__(self) -> None:
         check_key(self.key)
@@ -52,10 +54,16 @@ class IdempotentRequest:
         scoped_key = digest([self.application, self.principal.tenant, self.principal.user, self.key])
         return f"{REQUEST}{scoped_key[-32:]}-"
 
-    def check_repeats(self, content: str) -> None:
-        """Raise ``IdempotencyError`` if ``content``, the digest of the first request with this key, differs."""
-        # The record of a saga that was terminated is written by its recovery, which does not know the request.
-        if content and content != self.content:
+    @property
+    def fingerprint(self) -> str:
+        """What a saga keeps of its request, to compare later deliveries with."""
+        return self.content + self.sender
+
+    def check_repeats(self, first: str) -> None:
+        """Raise ``IdempotencyError`` if ``first``, the fingerprint of the first request with this key, differs."""
+        # The record of a terminated saga is written by its recovery, which does not know the request. 0.6 has stored no
+        # sender.
+        if first not in {"", self.content, self.fingerprint}:
             raise IdempotencyError(self.key)
 
 
@@ -102,7 +110,7 @@ async def start_once(
         # attempt 2 has committed. If the id of attempt 1 were used again, the request would be carried out twice.
         elif not await why_gone(client, saga_id):
             with suppress(WorkflowAlreadyStartedError):
-                await start(saga_id, {REQUEST: request.content})
+                await start(saga_id, {REQUEST: request.fingerprint})
                 return SagaStartResult(saga_id, is_new=True)
         else:
             await _check_not_erased(client, request)

@@ -236,7 +236,10 @@ class IdempotencyError(CountermandError, ValueError):
     """An idempotency key was used before, for a request with other input. Nothing was done."""
 
     def __init__(self, key: str) -> None:
-        super().__init__(f"the idempotency key {key!r} was used for a request with other input: use a new key")
+        super().__init__(
+            f"the idempotency key {key!r} was used for a request with other input: use a new key. Unless a principal "
+            "names the user, the thread and the context count as input"
+        )
 
 
 class ToolMissing(CountermandError):

@@ -166,7 +166,14 @@ class RequestDeduplicator:
             # The checkpoint says which answer a run without input regenerates.
             asked = self._thread.checkpoint_id
         content = await caller.call(input_digest, None, self._start.graph, asked)
-        return IdempotentRequest(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
+        principal = await self.principal(caller)
+        sender = ""
+        if principal.user is None:
+            # Two users may choose the same key, and only the thread or the context then tells them apart.
+            start = self._start
+            thread_and_context = [configured(start.graph, start.config, "thread_id"), start.context]
+            sender = await caller.call(input_digest, None, start.graph, thread_and_context)
+        return IdempotentRequest(self.key, self._transaction.engine.task_queue, principal, content, sender)
 
     async def _resumes(self, keys: AnswerKeys, request: IdempotentRequest | None, caller: WaitingCaller) -> bool:
         """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
