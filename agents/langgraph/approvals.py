@@ -141,6 +141,12 @@ def is_approval(interrupt: Interrupt) -> bool:
     return interrupt.id.startswith(_ID_PREFIX)
 
 
+def asks_for_consent(interrupt: Interrupt) -> bool:
+    """Whether an interrupt is an approval: ours, or one of LangChain's human-in-the-loop middleware."""
+    value: object = interrupt.value
+    return is_approval(interrupt) or (isinstance(value, dict) and "action_requests" in value)
+
+
 def is_text_approval(interrupt: Interrupt) -> bool:
     """Whether an interrupt asks for an approval that a plain yes can give."""
     return is_approval(interrupt) and isinstance(interrupt.value, str)

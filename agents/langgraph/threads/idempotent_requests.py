@@ -98,6 +98,11 @@ class RequestDeduplicator:
         # Identifies an answer that has a key of its own, by that key and its content.
         self._answer_name = ""
 
+    @property
+    def has_answer_key(self) -> bool:
+        """Whether the run is an answer with a key of its own, by which its copies are recognized."""
+        return bool(self._answer_name)
+
     async def principal(self, caller: WaitingCaller) -> Principal:
         """Return the principal for whom the run acts."""
         source = self._transaction.options.principal

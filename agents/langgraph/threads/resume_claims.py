@@ -23,6 +23,7 @@ from typing import Any, Self, cast
 from langgraph.checkpoint.base import PendingWrite
 from langgraph.types import Command
 
+from countermand.agents.langgraph.approvals import asks_for_consent
 from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.internals import names_interrupts
 from countermand.agents.langgraph.threads.idempotent_requests import input_digest
@@ -30,7 +31,7 @@ from countermand.agents.langgraph.threads.thread import GraphThread, StartingChe
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
-from countermand.saga.model.errors import AnswerConflict, NothingToResume
+from countermand.saga.model.errors import AnswerConflict, CountermandError, NothingToResume
 from countermand.saga.model.reports import SagaState, undid_nothing
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.workflows.lease import TAKEOVER_AFTER
@@ -47,12 +48,14 @@ class _ClaimRecord(FrozenModel):
         number: Counts the claims of a checkpoint, from 1.
         owner: Identifies the run.
         answers: The digest of each answer, by the id of its interrupt.
+        saga: The saga of the run that has asked; empty if 0.6 has written the claim.
     """
 
     number: int
     owner: str
     created: datetime
     answers: dict[str, str]
+    saga: str = ""
 
 
 class _ClaimReleaseRecord(FrozenModel):
@@ -136,7 +139,7 @@ class ResumeClaim:
         self._duplicates: set[str] = set()
 
     async def acquire(
-        self, origin: StartingCheckpoint, caller: WaitingCaller, *, has_sagas: bool
+        self, origin: StartingCheckpoint, caller: WaitingCaller, *, has_sagas: bool, has_key: bool
     ) -> OriginalRequestOutcome | None:
         """Claim the run's checkpoint, or return the outcome of an earlier run with the same answers.
 
@@ -144,15 +147,19 @@ class ResumeClaim:
             origin: Where the run starts.
             caller: Uses the checkpointer.
             has_sagas: Whether the thread may have a saga. If not, Temporal is not asked.
+            has_key: Whether the answer has an idempotency key of its own.
 
         Raises:
             AnswerConflict: An interrupt has another answer.
+            CountermandError: The answer could be the copy of an earlier one, and would approve a call.
             NothingToResume: The thread's run has raised none of the interrupts that the input names.
             RunInProgress: Another run has the checkpoint. Read the origin again, and repeat this call.
         """
         has_waited = bool(self._answers)
         if not has_waited:
             self._answers = await self._answers_in_input(origin, caller)
+            if self._answers and not (has_key or names_interrupts(self._command)):
+                await self._check_first_question(origin, caller)
         if not self._answers:
             self._inherit_last_claim(origin)
             return None
@@ -225,6 +232,18 @@ class ResumeClaim:
         self._breakpoint_id = _id_of_breakpoint(origin)
         return {self._breakpoint_id: answer}
 
+    async def _check_first_question(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Raise if an answer without an id is for an approval, and its run has had another question before."""
+        if not any(map(asks_for_consent, origin.interrupts)):
+            return
+        for log in await self._logs(origin, caller):
+            of_run = [claim for claim in log.claims if claim.saga in {origin.saga_ref.saga, ""}]
+            if any(claim.answers.keys() - self._answers.keys() for claim in of_run):
+                raise CountermandError(
+                    "the answer was not used, since it could be a copy of the run's last one: name the question that "
+                    "it answers, as in Command(resume={interrupt.id: answer}), or give it an idempotency_key of its own"
+                )
+
     def _inherit_last_claim(self, origin: StartingCheckpoint) -> None:
         """Let a run without answers release the last claim, as ``invoke(None)`` must after that run has crashed."""
         claims = _ResumeClaimLog.of(origin.writes).claims
@@ -291,7 +310,9 @@ class ResumeClaim:
     async def _write_claim(self, origin: StartingCheckpoint, digests: dict[str, str], caller: WaitingCaller) -> None:
         """Append a claim to the origin's log. Raises ``RunInProgress`` if another run was faster."""
         number = len(_ResumeClaimLog.of(origin.writes).claims) + 1
-        claim = _ClaimRecord(number=number, owner=self._owner, created=datetime.now(UTC), answers=digests)
+        claim = _ClaimRecord(
+            number=number, owner=self._owner, created=datetime.now(UTC), answers=digests, saga=origin.saga_ref.saga
+        )
         task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{_CLAIM} {number}")
         await self._write(origin.checkpoint_id, task_id, _CLAIM, claim, caller)
 

@@ -178,11 +178,13 @@ class SagaResolver:
         """
         transaction = self._transaction
         if origin and self._is_resuming:
+            has_key = self._deduplicator.has_answer_key
             try:
-                transaction.request.repeats(await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga))
+                first = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga, has_key=has_key)
             except AnswerConflict as conflict:
                 await self._deduplicator.remember_conflict(conflict, caller)
                 raise
+            transaction.request.repeats(first)
             self.input = self.claim.input
         await self._deduplicator.remember_answer(caller)
         if transaction.request.original_outcome:
