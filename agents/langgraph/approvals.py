@@ -236,7 +236,7 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
     """What a person should know before they approve a call."""
     sentences: list[str] = []
     if approval.rule == REPEAT:
-        sentences.append("It may repeat an earlier call of this conversation, which remains in effect.")
+        sentences.append("It may repeat an earlier call of this conversation, which may still be in effect.")
     # Each origin says from which untrusted text a sensitive argument comes.
     sentences += [f"{origin}." for origin in approval.origins]
     if approval.current and not approval.requester:

@@ -478,7 +478,9 @@ class StepCall:
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served) and await self._is_workers_tool()
         # A fork has left an effect of this tool in place. A person decides whether the call repeats it.
-        may_repeat_residual = transaction.earlier.residual_effects.may_be_repeated_by(self._tool)
+        may_repeat_residual = transaction.earlier.residual_effects.may_be_repeated_by(
+            self._tool, self._record.fingerprint
+        )
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)

@@ -325,17 +325,20 @@ class ResidualEffects:
 
     Attributes:
         tools: The tools whose effects a fork has failed to undo or to recognize. Their calls need an approval.
+        uncertain: The tools and fingerprints of the calls that may be in effect. An equal call needs an approval.
         calls: The calls whose residuals are not resolved. The very same call is refused.
         has_unknown_tool: This release lacks one of those tools. Any tool may be its successor, or its predecessor.
     """
 
     tools: set[str] = field(default_factory=set[str])
+    uncertain: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     calls: list[RecordedStep] = field(default_factory=list[RecordedStep])
     has_unknown_tool: bool = False
 
-    def may_be_repeated_by(self, tool: ToolSpec) -> bool:
-        """Whether any call of a tool needs an approval, because it may repeat one of these effects."""
-        return tool.name in self.tools or (self.has_unknown_tool and tool.effect is not EffectKind.READ)
+    def may_be_repeated_by(self, tool: ToolSpec, fingerprint: str) -> bool:
+        """Whether a call needs an approval, because it may repeat one of these effects."""
+        is_listed = tool.name in self.tools or (tool.name, fingerprint) in self.uncertain
+        return is_listed or (self.has_unknown_tool and tool.effect is not EffectKind.READ)
 
     async def add(self, client: Client, saga_ids: Iterable[str]) -> None:
         """Add the calls that some sagas have failed to undo, unless an operator has resolved them since.

@@ -225,6 +225,7 @@ class ForkHandler:
         undone: The sagas that the fork has rolled back or revoked.
         notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
         tools: The tools of the irreversible calls that remain although the fork undoes.
+        calls: The tools and fingerprints of the committed calls that a later message may have cancelled.
     """
 
     transaction: Transaction
@@ -235,6 +236,7 @@ class ForkHandler:
     undone: list[SagaReport] = field(default_factory=list[SagaReport])
     notices: list[tuple[SagaReport, str]] = field(default_factory=list[tuple[SagaReport, str]])
     tools: set[str] = field(default_factory=set[str])
+    calls: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
 
     async def leave(self, found: ThreadSagaHistory, *, continues: bool = False) -> None:
         """Roll back what is open, and revoke or name what has committed, the newest first.
@@ -295,9 +297,15 @@ class ForkHandler:
             if progress is None or progress.ended is None:
                 continue
             transaction.earlier.inherit(SessionPolicyState(spent=progress.ended.session.spent))
-            # An equal call of the new run then gets the recorded result, unless that result is another user's.
-            if progress.principal == self.principal and not self._spans_runs:
+            if progress.principal != self.principal or self._spans_runs:
+                continue
+            # Say the user has booked a table, and has cancelled it in the next message. So only the last saga's results
+            # are known to hold. A person decides about a call that equals an earlier one.
+            last_with_effects, _ = self.notices[-1]
+            if saga_id == last_with_effects.id:
                 transaction.call_log.offer(progress, saga_id)
+            else:
+                self.calls.update((record.tool, record.fingerprint) for record in CallLog.of(progress).effects())
 
     @property
     def _spans_runs(self) -> bool:

@@ -554,6 +554,7 @@ class SagaResolver:
             finishes=transaction.call_log.finishes,
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
+            asks_if_equal=tuple(sorted({*before.asks_if_equal, *fork.calls})),
             committed_within=before.committed_within,
             settled_calls=before.settled_calls if self._is_resuming else (),
             answered_at=answered_at[-_REMEMBERED_ANSWERS:],
@@ -564,6 +565,9 @@ class SagaResolver:
         transaction = self._transaction
         # Any call of these tools needs an approval.
         transaction.earlier.residual_effects.tools.update(map(name_index.current_name, saga_ref.asks))
+        transaction.earlier.residual_effects.uncertain.update(
+            (name_index.current_name(tool), fingerprint) for tool, fingerprint in saga_ref.asks_if_equal
+        )
         # The effects of the saga that this run finishes are its own.
         unresolved = set(saga_ref.unresolved) - {saga_ref.finishes}
         if unresolved:

@@ -109,6 +109,7 @@ class CheckpointSagaRef(FrozenModel):
         finishes: The saga that has stopped after its pivot, if the run takes it to the end.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
         asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
+        asks_if_equal: The tools and fingerprints of the calls on other branches whose repeats need an approval.
         answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
         has_ended_turn: Whether the saga has ended at the run's pause.
         committed_within: The last checkpoint whose paused node has made calls that were committed at such a pause.
@@ -126,6 +127,7 @@ class CheckpointSagaRef(FrozenModel):
     finishes: str = ""
     since: str = ""
     asks: tuple[str, ...] = ()
+    asks_if_equal: tuple[tuple[str, str], ...] = ()
     answered_at: tuple[str, ...] = ()
     has_ended_turn: bool = False
     committed_within: str = ""
