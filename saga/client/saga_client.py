@@ -35,6 +35,7 @@ from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import (
     LASTING,
+    UNDONE,
     CauseKind,
     PendingStep,
     ReplacedCall,
@@ -547,7 +548,7 @@ class SagaClient:
             # The saga is committed or kept, so it runs no undo.
             self._in_background(self._drop_tools_after_record())
             return
-        if state is SagaState.COMPENSATED:
+        if state in UNDONE:
             self._drop_tools()
             return
         if not self._engine.has_undo_state(self.id):

@@ -191,6 +191,7 @@ class SagaExecutor:
             agent=agent,
             rule=rule,
             continues_kept=self._ledger.continues_kept,
+            undeclared=self._ledger.undeclared_effects,
             locks=locks,
             retransmission_time=self.options.retransmission_time,
         )

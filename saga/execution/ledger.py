@@ -17,6 +17,7 @@ from countermand.saga.execution.size_limits import repeated_steps, slim
 from countermand.saga.execution.step import PollSchedule, SagaStep
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import publish_state
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.ids import REQUEST
@@ -80,7 +81,7 @@ class SagaLedger:
         self.state = SagaState.OPEN
         self.failure: RollbackCause | None = None
         self.continues_kept = any(step.call.continues_kept for step in steps)
-        self.undeclared: tuple[str, ...] = ()
+        self.undeclared = tuple(sorted({tool for step in steps for tool in step.call.undeclared}))
         self.response: JsonObject = {}
         self.thread = ""
         self.four_eyes = False
@@ -117,8 +118,14 @@ class SagaLedger:
 
     @property
     def state_once_undone(self) -> SagaState:
-        """The saga's state once its own steps are undone. If it continues a kept run, the earlier calls remain."""
-        return SagaState.PARTLY_COMPENSATED if self.continues_kept else SagaState.COMPENSATED
+        """The saga's state once its steps are undone. The calls of a kept run, and of undeclared tools, remain."""
+        has_other_effects = self.continues_kept or self.undeclared_effects
+        return SagaState.PARTLY_COMPENSATED if has_other_effects else SagaState.COMPENSATED
+
+    @property
+    def undeclared_effects(self) -> tuple[str, ...]:
+        """The undeclared tools, as far as they count for the saga's state. In a history of 0.6, they don't."""
+        return self.undeclared if self.undeclared and workflow.patched("undeclared-effects") else ()
 
     def fail(self, cause: RollbackCause) -> SagaFailed:
         """Fail the saga: it takes no further steps and can only be rolled back. The first cause is kept.
@@ -187,7 +194,7 @@ class SagaLedger:
             failed_tool=self._failed_tool(report.cause) if report.cause else None,
             residuals=report.residuals,
             replacements=report.replacements,
-            steps=slim((step.recorded() for step in effects), _RECORD_BYTES),
+            steps=slim(map(self._for_record, effects), _RECORD_BYTES),
             started=workflow.info().workflow_start_time,
             # Of two records, the one that was decided later counts. With the present time, this record could replace
             # that of the workflow which took over the residuals, and has ended meanwhile.
@@ -199,6 +206,11 @@ class SagaLedger:
             thread=self.thread,
             four_eyes=self.four_eyes,
         )
+
+    def _for_record(self, step: SagaStep) -> RecordedStep:
+        """A step with all undeclared tools, also those that ran after it. A revocation knows only the steps."""
+        call = step.call.model_copy(update={"undeclared": self.undeclared_effects})
+        return step.recorded().model_copy(update={"call": call})
 
     def _failed_tool(self, cause: RollbackCause) -> str | None:
         """The name of the tool whose call has caused the rollback, if any has."""

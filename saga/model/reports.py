@@ -40,9 +40,9 @@ class SagaState(StrEnum):
         KEPT: Its run failed or did not finish, and ``rollback=`` has let its finished calls stay. ``cause`` says how
             the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
-        PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email. Or
-            an operator has kept somebody else's change in a conflict. Or it has continued a ``KEPT`` run, whose
-            earlier calls remain.
+        PARTLY_COMPENSATED: It is undone as far as it can be, and no decision is open. What may remain is the effect of
+            an undeclared tool, an irreversible effect of a revoked saga, a conflict that an operator has kept, or the
+            earlier calls of a ``KEPT`` run that it has continued.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
     """
 
@@ -57,6 +57,9 @@ class SagaState(StrEnum):
 
 UNFINISHED = frozenset({SagaState.OPEN, SagaState.COMPENSATING})
 """The states of a saga that has not ended."""
+
+UNDONE = frozenset({SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
+"""The states of a saga whose rollback has ended, and needs no person."""
 
 LASTING = frozenset({SagaState.COMMITTED, SagaState.KEPT})
 """The states of a saga whose effects stay, unless it is revoked."""
@@ -126,7 +129,7 @@ class RollbackCause(FrozenModel):
         step_no: The step that failed, counted from 1; None if no step did.
         message: The explanation, for operators. It may quote an exception, in which secrets are masked.
         advice: For the developer, the declaration with which such a run would commit.
-        undeclared: The tools that a graph had run outside its saga. No state says anything about their effects.
+        undeclared: The tools that a graph had run outside its saga, and that no rollback undoes.
         kept: Whether the saga's finished calls stay in effect all the same. Only calls without an answer are undone.
     """
 
@@ -432,7 +435,7 @@ class SagaReport(FrozenModel):
 def undid_nothing(report: SagaReport) -> bool:
     """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
     had_no_effect = report.cause is not None and report.cause.kind is CauseKind.NO_EFFECT
-    return report.state is SagaState.COMPENSATED and had_no_effect
+    return report.state in UNDONE and had_no_effect
 
 
 def only_watches(report: SagaReport) -> bool:

@@ -168,6 +168,7 @@ class StepContext(FrozenModel):
         agent: The agent that chose the call, if any.
         rule: The policy's rule that allowed the call.
         continues_kept: Whether an earlier saga has kept the calls that its run made before; for internal use.
+        undeclared: The tools that have run outside its saga; for internal use.
         reservation: The number of the step that counts its price against a daily limit; for internal use.
         locks: The step's locks.
         reference: The provider's id for the call, if it was ``Pending``.
@@ -200,6 +201,7 @@ class StepContext(FrozenModel):
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     rule: str = "allowlist"
     continues_kept: bool = Field(default=False, exclude_if=lambda continues_kept: not continues_kept)
+    undeclared: tuple[str, ...] = Field(default=(), exclude_if=lambda undeclared: not undeclared)
     reservation: int | None = Field(default=None, exclude_if=lambda reservation: reservation is None)
     locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks)
     reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)

@@ -50,7 +50,15 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
 from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
-from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.reports import (
+    LASTING,
+    UNDONE,
+    UNFINISHED,
+    CauseKind,
+    CompensationStatus,
+    RollbackCause,
+    SagaState,
+)
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions, StepContext
@@ -427,7 +435,7 @@ def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) ->
         # Say an email got no response, its probe did not find it, and the saga continued or was rolled back without it.
         # ``step.probe`` has only the answers that the saga's own workflow got. If a recovery or the residuals workflow
         # has probed, the step still reads as unknown, and only the saga's state shows that it was given up.
-        ended_without_commit = state in {SagaState.COMPENSATED, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
+        ended_without_commit = state in {*UNDONE, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
         was_given_up = step.outcome is CallOutcome.UNKNOWN and ended_without_commit
         return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
     if step.compensation is CompensationStatus.DONE:

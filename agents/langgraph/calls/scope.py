@@ -228,7 +228,7 @@ class CallScope:
         if self._calling_tool() or self.counts_as_read(name):
             return False
         record_possible_effect()
-        self.transaction.call_log.undeclared.add(name)
+        self.transaction.record_undeclared(name)
         return True
 
     def check_undeclared(self, name: str) -> None:

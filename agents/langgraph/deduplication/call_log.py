@@ -143,6 +143,7 @@ class CallLog:
         self._runs = _GraphRunsState()
         # The identities of the calls whose results the graph has dropped, until the saga knows that.
         self._unsent_drops: set[str] = set()
+        self._sent_undeclared: set[str] = set()
         self._failed = FailedTasks()
         # For each running subgraph: the ``made`` of its calls at its start. A call that it repeats gets a newer one.
         self._made_at_start: dict[tuple[TaskPosition, str], dict[str, datetime]] = {}
@@ -193,6 +194,11 @@ class CallLog:
     def has_unsent_drops(self) -> bool:
         """Whether the graph has dropped a result, and the saga doesn't know yet."""
         return bool(self._unsent_drops)
+
+    @property
+    def has_unsent_undeclared(self) -> bool:
+        """Whether a tool has run outside the saga, and the saga doesn't know yet."""
+        return self.undeclared != self._sent_undeclared
 
     # Reading and writing the client state.
 
@@ -310,9 +316,11 @@ class CallLog:
             changes = self._state_sync.take_changed(self._dump_run_state()) | self._dump_changed_records()
             delta = self._state_sync.for_next_request(changes)
             drops = self._unsent_drops.copy()
+            undeclared = self.undeclared.copy()
         yield delta
         with self._lock:
             self._unsent_drops -= drops
+            self._sent_undeclared |= undeclared
             self._state_sync.acknowledge(delta.number)
 
     def _dump_run_state(self) -> JsonObject:

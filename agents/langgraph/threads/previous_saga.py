@@ -40,6 +40,7 @@ from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import (
     LASTING,
+    UNDONE,
     UNFINISHED,
     CauseKind,
     RollbackCause,
@@ -90,7 +91,7 @@ async def is_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool
     progress = await transaction.saga(saga_ref.saga).progress()
     if progress is None:
         return True
-    return progress.ended is not None and progress.ended.report.state in {*LASTING, SagaState.COMPENSATED}
+    return progress.ended is not None and progress.ended.report.state in LASTING | UNDONE
 
 
 # New input.

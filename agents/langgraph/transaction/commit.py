@@ -173,7 +173,8 @@ async def _end_saga(
 
     # No call has reached Temporal, as when all had invalid arguments. The caller must still learn of the cause.
     cause = cause.model_copy(update={"undeclared": tuple(sorted(call_log.undeclared))})
-    return SagaReport(id=saga_client.id, state=SagaState.COMPENSATED, cause=cause)
+    state = SagaState.PARTLY_COMPENSATED if call_log.undeclared else SagaState.COMPENSATED
+    return SagaReport(id=saga_client.id, state=state, cause=cause)
 
 
 async def _send_end(
@@ -182,7 +183,7 @@ async def _send_end(
     """Send the request that ends the saga, and wait for its outcome. ``error`` is what the run itself has raised."""
     saga_client = transaction.saga_client
     try:
-        if cause and _needs_state_after_failure(transaction):
+        if transaction.call_log.has_unsent_undeclared or (cause and _needs_state_after_failure(transaction)):
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
             ending = saga_client.end(
@@ -200,11 +201,10 @@ async def _send_end(
 def _needs_state_after_failure(transaction: Transaction) -> bool:
     """Whether a saga that does not commit needs the latest client state. If not, we save that round trip.
 
-    Its report names the undeclared tools. And if its effects stay, after a pivot or by the ``rollback`` option, a later
-    run may resume it from that state.
+    If its effects stay, after a pivot or by the ``rollback`` option, a later run may resume it from that state.
     """
     has_pivot = any(record.is_pivot for record in transaction.call_log.records)
-    return has_pivot or bool(transaction.call_log.undeclared) or not transaction.options.is_strict
+    return has_pivot or not transaction.options.is_strict
 
 
 async def _describe_outcome(

@@ -108,7 +108,8 @@ def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:
 
     if undone:
         sentences.append(f"Undone: {undone}.")
-    if label := _RESIDUAL_LABELS.get(report.state):
+    label = _RESIDUAL_LABELS.get(report.state)
+    if label and (report.residuals or not uncovered):
         left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in report.residuals)
         sentences.append(f"{'Not final yet' if only_watches(report) else label}: {left or 'its other effects'}.")
     if uncovered:

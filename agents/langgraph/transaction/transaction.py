@@ -11,6 +11,8 @@ object. Many runs only read, so nothing is sent to Temporal before it is needed:
 The coroutines run on the engine's loop.
 """
 
+import asyncio
+import concurrent.futures
 import logging
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -34,7 +36,7 @@ from countermand.agents.langgraph.transaction.progress import SagaProgress
 from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.saga.client.caller_threads import CallerThreads
-from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.client.loop_bridge import WaitingCaller, is_on_loop
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.idempotency.requests import IdempotentRequest
@@ -58,6 +60,9 @@ from countermand.tools.adapters.saga_tool import SagaToolDefinition
 ErrorT = TypeVar("ErrorT", bound=Exception)
 
 logger = logging.getLogger("countermand")
+
+_SAVE_SECONDS = 2
+"""How long an undeclared tool waits until its saga knows of it."""
 
 
 @dataclass(frozen=True)
@@ -226,6 +231,7 @@ class Transaction:
         # None until the ``principal`` option was applied. ``saga_client.start`` has a default principal even before
         # that.
         self._principal: Principal | None = None
+        self._saving = asyncio.Lock()
         engine.transactions.add(self)
 
     @property
@@ -389,6 +395,16 @@ class Transaction:
         self.apply_options()
         self.engine.activities.registry.record_call(tool)
 
+    def record_undeclared(self, name: str) -> None:
+        """Tell the saga that a tool runs outside it, so that a rollback after a crash does not claim to be complete."""
+        is_new = name not in self.call_log.undeclared
+        self.call_log.undeclared.add(name)
+        # A served run saves its state before such a tool by itself.
+        if is_new and not (self.served or self.is_finished):
+            saving = self.engine.submit(self.save())
+            # The tool must not depend on Temporal, and an event loop must not block. The run's end saves again.
+            concurrent.futures.wait([saving], timeout=0 if is_on_loop() else _SAVE_SECONDS)
+
     def is_shared(self, tool_name: str) -> bool:
         """Whether every process of this release has a tool, unlike one that a node declares while it runs."""
         return self.graph_tools.is_own(tool_name) or self.engine.activities.registry.is_shared(tool_name)
@@ -496,7 +512,8 @@ class Transaction:
         With a ``deadline``, the saga pauses for that long. Without one, it stores the client state, and we keep the
         lease.
         """
-        async with self.decisions.sending() as decisions:
+        # An earlier request without a deadline must not overtake a pause.
+        async with self._saving, self.decisions.sending() as decisions:
             with self.call_log.sending() as state_delta:
                 seen = self.reads.state()
                 pause = PauseRequest(
