@@ -134,11 +134,15 @@ def _has_many_spellings(hint: object) -> bool:
 
 def with_trust(tool: ToolSpec, options: ToolOptions) -> ToolSpec:
     """Apply the options ``ids``, ``trusted_output`` and ``sensitive``. Raises ``ToolDeclarationError``."""
-    trusted = options.get("trusted_output", True)
+    declared = options.get("trusted_output")
+    fields = () if declared is False else declared
+    if declared is None and tool.effect is EffectKind.READ:
+        # It is no source of a sensitive value. But only text that is declared untrusted puts every effect in doubt.
+        fields = ()
     return replace(
         _with_ids(tool, options.get("ids", {})),
-        untrusted_output=trusted is not True,
-        trusted_fields=None if isinstance(trusted, bool) else tuple(trusted),
+        untrusted_output=declared not in (None, True),
+        trusted_fields=None if fields is None or fields is True else tuple(fields),
         sensitive=_sensitive_arguments(tool, options),
     )
 

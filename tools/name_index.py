@@ -23,11 +23,13 @@ class _NameEntry:
     Attributes:
         has_effect: Whether any of these tools was more than a read.
         is_composite: Whether any of them was a ``CompositeTool``.
+        has_sensitive: Whether any of them has declared sensitive arguments.
         alive: The tools that still exist. A key is a tool's options as text, and its ``id``.
     """
 
     has_effect: bool = False
     is_composite: bool = False
+    has_sensitive: bool = False
     alive: WeakValueDictionary[tuple[str, int], ToolSpec] = field(
         default_factory=WeakValueDictionary[tuple[str, int], ToolSpec]
     )
@@ -53,6 +55,7 @@ def record(tool: ToolSpec, *, is_composite: bool = False) -> None:
         if tool.effect is not EffectKind.READ:
             name.has_effect = True
         name.is_composite |= is_composite
+        name.has_sensitive |= bool(tool.sensitive)
         name.alive[options, id(tool)] = tool
         for former in tool.formerly:
             _successors.setdefault(former, set()).add(tool.name)
@@ -100,6 +103,12 @@ def may_have_effect(name: str) -> bool:
 def may_be_composite(name: str) -> bool:
     """Whether any tool with this name was a ``CompositeTool``."""
     return name in _names and _names[name].is_composite
+
+
+def has_sensitive_arguments() -> bool:
+    """Whether any tool has declared sensitive arguments."""
+    with _lock:
+        return any(entry.has_sensitive for entry in _names.values())
 
 
 def tools_named(name: str) -> list[ToolSpec]:

@@ -79,8 +79,9 @@ class ToolOptions(TypedDict, total=False):
         ids: The kind of id in arguments and in fields of the result: ``{"payment_id": "payment"}``. Such an argument
             must hold an id that a tool has returned in the conversation. ``"result.items.id"`` is a path in the result.
         owns: Must return True for the call to be made: whether ``call.principal`` owns what ``call.args`` names.
-        trusted_output: False if the result has text by third parties, such as an e-mail; or the only fields that they
-            can't have written.
+        trusted_output: True if a ``sensitive`` value may come from the result, which by default holds only for a tool
+            with an effect. False if it has text by third parties, such as an e-mail; or the only fields that they can't
+            have written.
         sensitive: The arguments that third parties must not choose, such as a recipient. The links in a read's
             arguments count too, unless this is False.
     """

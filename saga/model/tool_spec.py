@@ -90,7 +90,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
         result_ids: The same for the paths in the result.
-        untrusted_output: Whether a result taints its session: ``trusted_output`` is not True.
+        untrusted_output: Whether a result taints its session: ``trusted_output`` is False, or lists fields.
         trusted_fields: If set, the only fields of the result that can be the source of a sensitive value.
         sensitive: If set, the values of these arguments are traced to their sources, and the links in all others.
         template_defaults: The defaults that a plain JSON schema gives to the arguments in ``locks`` and ``once_per``.
@@ -185,6 +185,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def probes_by_values(self) -> bool:
         """Whether the probe would also find the effect of another call."""
         return self.probe_by in {"values", "locks", "quantity"}
+
+    @property
+    def is_unvouched_read(self) -> bool:
+        """Whether it is a read whose output is declared neither as trusted nor as untrusted."""
+        return self.effect is EffectKind.READ and self.trusted_fields is not None and not self.untrusted_output
 
     @property
     def needs_guard(self) -> bool:

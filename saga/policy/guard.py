@@ -96,6 +96,7 @@ class PolicyGuard:
         self.spending = SpendingTracker(policy.limits, earlier.spent)
         self.verdicts: list[PolicyVerdict] = []
         # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
+        self._has_sensitive_arguments = any(tool.sensitive for tool in tools.values())
         self._follows_values = any(tool.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
@@ -355,9 +356,13 @@ class PolicyGuard:
         tool = call.tool
         passages: list[SourcedText] = []
         if self._follows_values:
-            passages = passages_of(tool, call.args, result, self.seen.passages, tainted=self.seen.tainted)
+            is_tainted = self.seen.tainted or self.seen.has_read
+            passages = passages_of(tool, call.args, result, self.seen.passages, tainted=is_tainted)
         learned = SessionPolicyState(
-            tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)
+            tainted=tool.untrusted_output,
+            has_read=tool.is_unvouched_read and self._has_sensitive_arguments,
+            owned=tuple(owned_ids(tool, result)),
+            passages=tuple(passages),
         )
         self.seen = self.seen.merged(learned)
 

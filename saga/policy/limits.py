@@ -13,6 +13,8 @@ A saga outside a conversation counts as its own session.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from pydantic import Field
+
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import for_developer
@@ -362,12 +364,14 @@ class SessionPolicyState(FrozenModel):
     Attributes:
         spent: The prices of its calls that remain in effect.
         tainted: Whether it has read text from third parties.
+        has_read: Whether it has made a read that is not declared as trusted, and a tool has sensitive arguments.
         owned: The ids that its tools returned, as ``kind/id``, oldest first.
         passages: What it has read, as the possible sources of sensitive values.
     """
 
     spent: tuple[StepExpense, ...] = ()
     tainted: bool = False
+    has_read: bool = Field(default=False, exclude_if=lambda has_read: not has_read)
     owned: tuple[str, ...] = ()
     passages: tuple[SourcedText, ...] = ()
 
@@ -377,6 +381,7 @@ class SessionPolicyState(FrozenModel):
         return SessionPolicyState(
             spent=tuple(dict.fromkeys((*self.spent, *later.spent))),
             tainted=self.tainted or later.tainted,
+            has_read=self.has_read or later.has_read,
             owned=tuple(dict.fromkeys((*self.owned, *later.owned)))[-MAX_OWNED:],
             passages=newest((*self.passages, *later.passages)) if later.passages else self.passages,
         )
@@ -387,19 +392,24 @@ class SessionPolicyState(FrozenModel):
         undone -= {residual.key for residual in report.residuals}
         return self.model_copy(update={"spent": tuple(each for each in self.spent if each.key not in undone)})
 
+    def distrusts(self, tool: ToolSpec) -> bool:
+        """Whether a third party may have chosen the values that are traced in a tool's calls."""
+        return self.tainted or (self.has_read and bool(tool.sensitive))
+
     def untrusted_values(self, tool: ToolSpec, args: JsonObject) -> tuple[str, ...]:
         """Describe the origin of each of a call's sensitive values that a third party may have chosen."""
-        return untrusted_values(tool, args, self.passages) if self.tainted else ()
+        return untrusted_values(tool, args, self.passages) if self.distrusts(tool) else ()
 
     def taints(self, tool: ToolSpec, args: JsonObject, policy: Policy) -> bool:
         """Whether a call needs an approval because of what the session has read.
 
-        Only a tainted session asks. A read, or an effect with a sensitive value, then needs an approval if such a value
-        has no trusted source. Any other effect always needs one, and with ``taint="strict"`` every effect does.
+        In a tainted session, a read, or an effect with a sensitive value, needs an approval if such a value has no
+        trusted source. Any other effect always needs one, and with ``taint="strict"`` every effect does. After a read
+        that is merely not declared as trusted, only the tools with ``sensitive`` arguments are judged, by their values.
         """
         if tool.effect is not EffectKind.READ:
             # Without a sensitive value to trace, nothing shows that the user wanted this effect.
             is_judged_by_values = policy.taint != "strict" and names_target(tool, args)
-            if not is_judged_by_values:
-                return self.tainted
+            if self.tainted and not is_judged_by_values:
+                return True
         return bool(self.untrusted_values(tool, args))

@@ -7,7 +7,7 @@ A model can't be asked where it took a value from. So the session keeps the pass
 is looked for, as whole words, in what the user wrote and trusted tools returned. Every other value counts as a third
 party's, even a value that appears nowhere: spelling or encoding it differently gains an attacker nothing.
 
-Each tool declares its ``sensitive`` arguments, and whether it has ``trusted_output``.
+Each tool declares its ``sensitive`` arguments. A read is a trusted source only if it declares ``trusted_output``.
 """
 
 import re

@@ -84,11 +84,13 @@ class _UncheckpointedState(NamedTuple):
         risk: Why no other run may continue this one; empty if another may.
         objections: Everything that could prevent a commit, such as refusals.
         is_tainted: Whether the run has read untrusted text.
+        has_read: As in ``SessionPolicyState``.
     """
 
     risk: str
     objections: tuple[object, ...]
     is_tainted: bool
+    has_read: bool
 
 
 class CheckpointWriteBarrier(BaseCallbackHandler):
@@ -277,9 +279,9 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
         return ""
 
     def _current_state(self) -> _UncheckpointedState:
-        return _UncheckpointedState(
-            self._risk(), self._transaction.call_log.objections(), self._transaction.reads.is_tainted
-        )
+        reads = self._transaction.reads
+        objections = self._transaction.call_log.objections()
+        return _UncheckpointedState(self._risk(), objections, reads.is_tainted, reads.has_read)
 
 
 class RunStartPoint(NamedTuple):

@@ -225,7 +225,10 @@ class CallScope:
         if not has_run:
             self.check_undeclared(name)
         # What a declared tool does, even through other tools, is covered by its undo.
-        if self._calling_tool() or self.counts_as_read(name):
+        if self._calling_tool() or self.transaction.graph_tools.is_handoff(name):
+            return False
+        self.transaction.reads.record_read()
+        if self.counts_as_read(name):
             return False
         record_possible_effect()
         self.transaction.record_undeclared(name)
@@ -372,7 +375,9 @@ class CallScope:
         # ask it about each: a thread stores its taint, so only a later run of a served turn has to.
         saga_client = self.transaction.saga_client
         saga_may_know_more = saga_client.started if tool.sensitive else saga_client.start.client > 1
-        may_have_read_untrusted = seen.tainted or self.transaction.earlier.policy_state.tainted or saga_may_know_more
+        may_have_read_untrusted = (
+            seen.merged(self.transaction.earlier.policy_state).distrusts(tool) or saga_may_know_more
+        )
         return may_have_read_untrusted and bool(untrusted_values(tool, args, seen.passages))
 
 

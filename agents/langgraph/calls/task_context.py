@@ -88,8 +88,7 @@ class TaskContext:
         """Let the transaction's policy know what the task has read (see ``transaction/read_tracker.py``)."""
         # In a subgraph, the human messages may have been written by another agent's model.
         is_in_outermost_graph = len(self.position) <= 1
-        was_tainted = transaction.earlier.policy_state.tainted
-        transaction.reads.scan(self.messages, of_user=is_in_outermost_graph, tainted=was_tainted)
+        transaction.reads.scan(self.messages, of_user=is_in_outermost_graph, earlier=transaction.earlier.policy_state)
 
 
 def agent_in(metadata: Mapping[str, object]) -> str | None:

@@ -202,7 +202,7 @@ class SagaResolver:
             before = await self._follow(origin, caller)
         await self._notify(fork.notices, caller)
         await fork.pass_on()
-        await self._load_taint(caller)
+        await self._taint_store.load_taint(caller)
         await self._report_end_to_thread(origin, fork, caller)
 
         transaction.call_log.resumed_by.extend(self._deduplicator.resumed_by)
@@ -505,15 +505,6 @@ class SagaResolver:
             call_log.unfinished.dismiss_waiting(run)
 
     # What the transaction and later runs have to know.
-
-    async def _load_taint(self, caller: WaitingCaller) -> None:
-        """Tell the policy if a run on any branch of the thread has read untrusted text."""
-        transaction = self._transaction
-        may_be_tainted_unnoticed = self.thread.start and not transaction.earlier.policy_state.tainted
-        if may_be_tainted_unnoticed and await self._taint_store.is_tainted(caller):
-            transaction.earlier.inherit(SessionPolicyState(tainted=True))
-        # The saga ref passes a known taint on to later runs.
-        self._taint_store.knows_taint = transaction.earlier.policy_state.tainted
 
     async def _report_end_to_thread(
         self, origin: StartingCheckpoint | None, fork: ForkHandler, caller: WaitingCaller

@@ -16,9 +16,14 @@ from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphT
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.policy.limits import SessionPolicyState
+from countermand.tools import name_index
 
 _TAINTED = f"{NAMESPACE_PREFIX}tainted"
 """The namespace of an empty checkpoint that marks a thread as having read untrusted text, on any branch."""
+
+_HAS_READ = f"{NAMESPACE_PREFIX}has_read"
+"""Likewise, for a read that is merely not declared as trusted."""
 
 _IDS = f"{NAMESPACE_PREFIX}ids:"
 """Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned.
@@ -28,15 +33,11 @@ As in LangGraph's own namespaces, the colon marks one that no later run needs.
 
 
 class TaintStore:
-    """Stores a thread's taint, and the ids that one run's tools returned.
-
-    Attributes:
-        knows_taint: Whether later runs will learn of the taint without another write.
-    """
+    """Stores a thread's taint, and the ids that one run's tools returned."""
 
     def __init__(self, thread: GraphThread, transaction: Transaction, run: TrackedGraphRun) -> None:
-        # A served run's saga passes the taint on to its session.
-        self.knows_taint = transaction.served is not None
+        # The marks of which later runs learn without another write. A served run's saga passes all on to its session.
+        self._known = {_TAINTED, _HAS_READ} if transaction.served else set[str]()
         self._thread = thread
         self._transaction = transaction
         self._run = run
@@ -45,16 +46,29 @@ class TaintStore:
     @property
     def lacks_taint(self) -> bool:
         """Whether the run has read untrusted text, and later runs would not know."""
-        return self._transaction.reads.is_tainted and not self.knows_taint
+        return bool(self._missing_marks)
+
+    @property
+    def _missing_marks(self) -> set[str]:
+        reads = self._transaction.reads
+        return _marks_of(SessionPolicyState(tainted=reads.is_tainted, has_read=reads.has_read)) - self._known
 
     @property
     def is_behind(self) -> bool:
         """Whether ``save`` has something to store."""
         return self.lacks_taint or self._transaction.reads.has_unsaved_ids
 
-    async def is_tainted(self, caller: WaitingCaller) -> bool:
-        """Whether a run on any branch of the thread has read untrusted text."""
-        return await self._thread.read(self._thread.at(_TAINTED), caller) is not None
+    async def load_taint(self, caller: WaitingCaller) -> None:
+        """Tell the policy what the runs on all branches of the thread have read. The saga ref passes that on."""
+        earlier = self._transaction.earlier
+        self._known = _marks_of(earlier.policy_state)
+        if self._thread.start is None:
+            return
+        relevant = _marks_of(SessionPolicyState(tainted=True, has_read=name_index.has_sensitive_arguments()))
+        for mark in relevant - self._known:
+            if await self._thread.read(self._thread.at(mark), caller):
+                self._known.add(mark)
+        earlier.inherit(SessionPolicyState(tainted=_TAINTED in self._known, has_read=_HAS_READ in self._known))
 
     async def load_ids(self, caller: WaitingCaller) -> None:
         """Restore the ids that the run had read before it was paused or lost."""
@@ -67,9 +81,9 @@ class TaintStore:
         # Parallel tasks write one after the other, so that the newest checkpoint has all ids.
         async with self._writing:
             try:
-                if self.lacks_taint:
-                    await self._thread.put_marker(_TAINTED, empty_checkpoint(), caller)
-                    self.knows_taint = True
+                for mark in self._missing_marks:
+                    await self._thread.put_marker(mark, empty_checkpoint(), caller)
+                    self._known.add(mark)
                 if reads.has_unsaved_ids:
                     checkpoint = empty_checkpoint()
                     checkpoint["channel_values"] = {"ids": reads.dump_ids()}
@@ -82,3 +96,8 @@ class TaintStore:
                 reads.has_unsaved_ids = True
             except Exception as problem:  # noqa: BLE001 - raised after the rollback
                 self._transaction.fail(problem)
+
+
+def _marks_of(state: SessionPolicyState) -> set[str]:
+    applies = {_TAINTED: state.tainted, _HAS_READ: state.has_read}
+    return set(filter(applies.get, applies))

@@ -304,6 +304,7 @@ class TaskTracker(GraphCallbackHandler):
     ) -> None:
         # A retriever may run a graph or a declared tool, whose callbacks name it as their parent.
         self._record_within_task(run_id, parent_run_id)
+        self._transaction.reads.record_read()
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
@@ -616,9 +617,7 @@ class TaskTracker(GraphCallbackHandler):
         if outer is None:
             return
         # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
-        self._transaction.reads.scan(
-            graph.messages, of_user=False, tainted=self._transaction.earlier.policy_state.tainted
-        )
+        self._transaction.reads.scan(graph.messages, of_user=False, earlier=self._transaction.earlier.policy_state)
 
         has_own_thread = graph.name.startswith(DETACHED)
         is_interrupted = isinstance(error, GraphInterrupt)

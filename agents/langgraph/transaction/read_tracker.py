@@ -60,11 +60,13 @@ class ReadTracker:
 
     Attributes:
         read_untrusted: Whether this process has made a read with ``untrusted_output``.
+        has_read: As in ``SessionPolicyState``.
         has_unsaved_ids: Whether tools have returned ids since the last ``dump_ids``, outside the thread's messages.
     """
 
     def __init__(self, tools: GraphTools) -> None:
         self.read_untrusted = False
+        self.has_read = False
         self.has_unsaved_ids = False
         self._tools = tools
         self._tainted = False
@@ -82,6 +84,10 @@ class ReadTracker:
         """Whether the run has read text that a third party may have written."""
         return self._tainted
 
+    def record_read(self) -> None:
+        """Record a read that is not declared as trusted. Without sensitive arguments, no thread has to store that."""
+        self.has_read = self.has_read or name_index.has_sensitive_arguments()
+
     def add(self, tool: ToolSpec, args: JsonValue, result: JsonValue, *, failed: bool, in_thread: bool) -> None:
         """Record a result, or the text of an error.
 
@@ -96,7 +102,9 @@ class ReadTracker:
             # A model has chosen this result, so it proves nothing. The results of the inner calls were recorded.
             return
         with self._lock:
-            self._unsplit.append(_UnscannedResult(tool, args, result, was_tainted=self._tainted))
+            self._unsplit.append(_UnscannedResult(tool, args, result, was_tainted=self._tainted or self.has_read))
+            if tool.is_unvouched_read and not self._tools.is_handoff(tool.name):
+                self.record_read()
             if tool.untrusted_output:
                 self._tainted = True
             # The text of an error taints the run too, but it is no source of ids.
@@ -136,17 +144,17 @@ class ReadTracker:
         with self._lock:
             self._owned.update(dict.fromkeys(dumped))
 
-    def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:
+    def scan(self, messages: Sequence[object], *, of_user: bool, earlier: SessionPolicyState) -> None:
         """Record the messages that are new.
 
         Args:
             messages: The messages of a task's state.
             of_user: Whether the human messages are the user's. A subagent's were written by a model.
-            tainted: Whether an earlier saga of the thread was tainted. Its messages may be summarized by now.
+            earlier: What the thread's earlier runs have read. Their messages may be summarized by now.
         """
         with self._lock:
-            if tainted:
-                self._tainted = True
+            self._tainted |= earlier.tainted
+            self.has_read |= earlier.has_read
             for index, message in enumerate(messages):
                 if getattr(message, "id", None) in self._scanned_ids:
                     continue
@@ -162,7 +170,7 @@ class ReadTracker:
     def state(self) -> SessionPolicyState:
         """Return the taint and the owned ids of all reads, without their text."""
         with self._lock:
-            return _bounded(SessionPolicyState(tainted=self._tainted, owned=tuple(self._owned)))
+            return _bounded(SessionPolicyState(tainted=self._tainted, has_read=self.has_read, owned=tuple(self._owned)))
 
     def state_for(self, tool: ToolSpec, args: JsonObject) -> SessionPolicyState:
         """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
@@ -171,7 +179,9 @@ class ReadTracker:
                 self._split_results()
             owned = tuple(id_ for id_ in used_ids(tool, args) if id_ in self._owned)
             sources = tuple(sources_of(tool, args, self._passages))
-            return _bounded(SessionPolicyState(tainted=self._tainted, owned=owned, passages=sources))
+            return _bounded(
+                SessionPolicyState(tainted=self._tainted, has_read=self.has_read, owned=owned, passages=sources)
+            )
 
     def _split_results(self) -> None:
         """Turn the results that have arrived since the last time into passages, in their order."""
