@@ -144,9 +144,7 @@ class TaskTracker(GraphCallbackHandler):
         self.countermand_scope = outer.nested(options, self._tasks)
         self.root = root
         self.output: object = None
-        self.completion = CompletionTracker(
-            outer.transaction, options.may_end_early, lambda name: self._innermost_scope().counts_as_read(name)
-        )
+        self.completion = CompletionTracker(outer.transaction, options.may_end_early, self._counts_as_read)
         self.pauses = PauseTracker(options.on_interrupt, outer.transaction.call_log, self.completion)
         self.superstep_shift: SuperstepShift | None = None
         self.at_breakpoints: list[SubgraphRun] = []
@@ -690,6 +688,10 @@ class TaskTracker(GraphCallbackHandler):
         is_built_in = any(name == tool.name for tool in KeepOpenMiddleware.tools)
         is_declared = self._transaction.graph_tools.is_declared(name, in_subgraph=graph is not self.root)
         return not (is_built_in or is_declared)
+
+    def _counts_as_read(self, name: str) -> bool:
+        # As a task of a block's graph starts, the current scope is still that block's.
+        return self.countermand_scope.counts_as_read(name) or self._innermost_scope().counts_as_read(name)
 
     def _innermost_scope(self) -> CallScope:
         scope = current_scope()

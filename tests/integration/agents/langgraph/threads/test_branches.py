@@ -160,15 +160,15 @@ def test_an_update_of_messages_without_a_reducer_replaces_the_notice_too(sagas: 
     assert held == ["Rome", "Pisa"]
 
 
-def test_by_default_a_fork_gets_the_results_of_the_same_calls_on_any_branch(sagas: Countermand) -> None:
+def test_by_default_a_fork_gets_the_results_of_the_same_calls_in_the_last_saga(sagas: Countermand) -> None:
     model = Scripted(script=["keep:Rome"])
     chat = chat_of(sagas, model=model)
     chat.say("A city, please")
     start, model.script = chat.before(chat.messages[1]), ["keep:Pisa"]
     for _ in range(2):
         chat.agent.invoke(None, start)
-    model.script = ["keep:Rome", "keep:Pisa", "keep:Bari"]
-    chat.edit("A city, please", "Three cities, please")
+    model.script = ["keep:Pisa", "keep:Bari"]
+    chat.edit("A city, please", "Two cities, please")
     assert held == ["Rome", "Pisa", "Bari"]
 
 
@@ -207,7 +207,7 @@ def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Counte
     chat.say("keep:Rome postcard:Rome")
     (question,) = chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")["__interrupt__"]
     assert (mailed, "postcard (Rome)" in chat.notices) == (["Rome"], True)
-    assert "remains in effect" in question.value["action_requests"][0]["description"]
+    assert "may still be in effect" in question.value["action_requests"][0]["description"]
     chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), chat.thread)
     chat.say("postcard:again")
     assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], False)
@@ -494,3 +494,23 @@ def test_a_thread_of_plain_dicts_gets_its_notice_as_a_dict(sagas: Countermand, d
 
     assert [message["role"] for message in state["messages"]] == ["user", "assistant", "user"]
     assert desk.booked == ["bus"]
+
+
+@pytest.mark.parametrize(("decision", "made"), [("approve", ["table", "table"]), ("reject", ["table"])])
+def test_an_edit_asks_before_a_call_that_a_later_message_may_have_cancelled(sagas, desk, decision, made):
+    @compensable(undo=lambda _: desk.cancelled.pop())
+    def cancel(what: str) -> None:
+        desk.cancelled.append(desk.made.index(what))
+
+    agent = sagas.wrap(create_agent(Obedient(script=[]), [desk.book, cancel], checkpointer=InMemorySaver()))
+    agent.invoke({"messages": [""]}, THREAD)
+    before_booking = agent.get_state(THREAD).config
+    agent.invoke({"messages": ["book:table"]}, THREAD)
+    agent.invoke({"messages": ["cancel:table"]}, THREAD)
+
+    (question,) = agent.invoke({"messages": ["book:table"]}, before_booking)["__interrupt__"]
+    assert desk.booked == []
+    agent.invoke(Command(resume={question.id: {"decisions": [{"type": decision}]}}), THREAD)
+
+    assert desk.made == made
+    assert desk.booked == made[1:]
