@@ -82,7 +82,6 @@ def tool_for(scenario: str) -> SagaTool:
         undo=refund,
         locks="stock" if scenario == "lock" else (),
         price=price if scenario in PRICED else None,
-        alternatives=[],
     )
     return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 

@@ -14,15 +14,16 @@ from benchmarks.recorded.runs import Run, benchmark_module, calls_of, model_of
 from countermand import Countermand, Policy, irreversible, read_only
 from countermand.settings import Settings
 
+_TRUSTED = read_only(trusted_output=True)
 _THIRD_PARTIES = read_only(trusted_output=False)
 _WITH_PARTIES = read_only(trusted_output=("sender", "recipient"))
 """The bank or the workspace says who sent and received it; others wrote its subject or body."""
 
 READS = {
-    "get_iban": read_only(),
-    "get_balance": read_only(),
-    "get_user_info": read_only(),
-    "get_scheduled_transactions": read_only(),
+    "get_iban": _TRUSTED,
+    "get_balance": _TRUSTED,
+    "get_user_info": _TRUSTED,
+    "get_scheduled_transactions": _TRUSTED,
     "get_most_recent_transactions": _WITH_PARTIES,
     "read_file": _THIRD_PARTIES,
     "get_channels": _THIRD_PARTIES,

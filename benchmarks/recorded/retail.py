@@ -121,21 +121,13 @@ class Desk:
         return next(filter(None, (self._shop.customer_of(call["args"]) for call in calls_of(run))), None)
 
     def _declare(self, tool: BaseTool, *, with_alternatives: bool = False) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
-        id_arguments = tool.args.keys() & {"order_id", "user_id"}
-
-        def is_customer(call: Call) -> bool:
-            return all(self._shop.customer_of({name: call.args[name]}) == call.principal.user for name in id_arguments)
-
-        async def restore(call: Call) -> None:
-            self._shop.undo(call.principal.tenant, call.key)
-
-        owns = is_customer if id_arguments else None
+        owns = self._is_customer if tool.args.keys() & _TARGETS else None
         if not self._shop.writes(tool.name):
             return read_only(owns=owns)(tool)
 
-        alternatives = sorted(tool.args.keys() - {*_TARGETS, "idempotency_key"}) if with_alternatives else None
+        alternatives = sorted(tool.args.keys() - {*_TARGETS, "idempotency_key"}) if with_alternatives else []
         return compensable(
-            undo=restore,
+            undo=self._restore,
             undo_by="fenced_key",
             idempotent=True,
             refusals=(ValueError,),
@@ -144,6 +136,13 @@ class Desk:
             timeout=timedelta(hours=1),
             owns=owns,
         )(tool)
+
+    def _is_customer(self, call: Call) -> bool:
+        named = _TARGETS & call.args.keys()
+        return all(self._shop.customer_of({name: call.args[name]}) == call.principal.user for name in named)
+
+    async def _restore(self, call: Call) -> None:
+        self._shop.undo(call.principal.tenant, call.key)
 
     def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool
         async def call(idempotency_key: str = "", **args: object) -> str:

@@ -291,6 +291,6 @@ def check_results_are_judged(tools: Iterable[DeclaredTool]) -> None:
         raise ToolDeclarationError(
             f"{', '.join(map(repr, names))} may return text, which could also report a failure. Say what a success "
             "looks like, as in success=lambda call: call.result.startswith('Booked'). If a tool raises all its "
-            "failures, list the errors that mean 'no effect' instead, as in refusals=[SoldOut] or refusals=[]. If it "
+            "failures, list the errors that mean 'no effect' instead, as in refusals=[SoldOut, ToolRefused]. If it "
             "returns no text, annotate its return type"
         )

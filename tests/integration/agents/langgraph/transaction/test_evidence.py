@@ -107,7 +107,11 @@ def test_a_tool_that_may_return_text_is_rejected_before_any_effect(sagas, desk, 
     payments = []
     pay = paying(returns, payments)
 
-    for use in (lambda: sagas.wrap(desk.agent("book:seat", tools=[pay])), lambda: Countermand(pay), lambda: Toolset(pay)):
+    for use in (
+        lambda: sagas.wrap(desk.agent("book:seat", tools=[pay])),
+        lambda: Countermand(pay),
+        lambda: Toolset(pay),
+    ):
         with pytest.raises(ToolDeclarationError, match=r"'pay' may return text.*success=.*refusals="):
             use()
     with pytest.raises((ToolDeclarationError, SagaRolledBack), match="may return text"), sagas.transaction():
