@@ -15,6 +15,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import ToolException
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command
 from temporalio.client import Client
 from typing_extensions import override
 
@@ -122,6 +123,12 @@ def says(*answers: AIMessage | str | Exception) -> BaseChatModel:
 def asks(tool: str, **args: object) -> AIMessage:
     """An answer with one call."""
     return AIMessage("", tool_calls=[{"name": tool, "args": args, "id": uuid.uuid4().hex}])
+
+
+def answering(graph: Any, answer: Any, config: Any = THREAD) -> Any:
+    """A ``Command`` whose answer names the thread's open question."""
+    (question,) = graph.get_state(config).interrupts
+    return Command(resume={question.id: answer.resume})
 
 
 class Desk:

@@ -18,6 +18,7 @@ from langgraph.errors import GraphBubbleUp
 from opentelemetry.trace import Span, get_current_span
 
 from countermand.agents.langgraph.calls import results
+from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import SyncCaller, WaitingCaller
@@ -74,8 +75,9 @@ class LocalRead:
         is_repeatable: Whether a failed attempt may be retried.
     """
 
-    def __init__(self, transaction: Transaction, invocation: ToolInvocation) -> None:
+    def __init__(self, transaction: Transaction, invocation: ToolInvocation, task: TaskContext | None) -> None:
         self.is_repeatable = True
+        self._in_tool_node = task is not None and task.is_tool_node
         self._transaction = transaction
         self._invocation = invocation
         self._tool = invocation.tool.declaration
@@ -166,5 +168,6 @@ class LocalRead:
         if error is None:
             return self._last.returned[0]
         if isinstance(error, ToolRefused | ToolUnavailable):
-            return results.refusal(self._invocation, self._last, error.for_model(self._tool.name), warning="")
+            text = error.for_model(self._tool.name)
+            return results.refusal(self._invocation, self._last, text, warning="", in_tool_node=self._in_tool_node)
         raise error

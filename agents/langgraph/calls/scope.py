@@ -151,7 +151,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(LocalRead(self.transaction, invocation).run())
+                return call.returns(LocalRead(self.transaction, invocation, self.task(invocation.config)).run())
             with step.entered():
                 SyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
@@ -161,7 +161,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(await LocalRead(self.transaction, invocation).arun())
+                return call.returns(await LocalRead(self.transaction, invocation, self.task(invocation.config)).arun())
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))

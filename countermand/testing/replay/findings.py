@@ -105,7 +105,7 @@ def _advice_for_residual(write: ObservedWrite, residual: Residual, injector: Fau
     if write.is_irreversible:
         return "Declare probe=, so that a lost response needs no person."
     if write.tool.is_restorable:
-        return "Declare sets=, so that the change of a call without a response is recognized. A deletion never is."
+        return "Let sets= return the values as read shows them, so that a call without a response is recognized."
     return "Take an idempotency_key, send it to the provider, and declare undo_by='key'; or declare probe=."
 
 

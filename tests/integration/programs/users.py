@@ -34,7 +34,7 @@ from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
-from countermand.agents.langgraph.approvals import is_approval, is_text_approval
+from countermand.agents.langgraph.approvals import asks_for_consent, is_approval, is_text_approval
 from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval
@@ -381,6 +381,7 @@ class InProcessUser:
         self._last_request = Request(None)
         self._before_request: str | None = None
         self._last_questions: Sequence[Interrupt] = ()
+        self._has_answered = False
         self._answered: list[object] = []
         self._keyed_answers: list[tuple[object, dict[str, Any]]] = []
         self._earlier_receipts: set[str] = set()
@@ -626,12 +627,16 @@ class InProcessUser:
         elif at_pause == "update":
             self._update_state()
         if at_pause == "no answer" and [*map(is_approval, questions)] == [True] and self._case.user.approvals == "text":
-            return Command(resume="yes, but first: what does it cost?")
+            self._has_answered = True
+            return Command(resume={questions[0].id: "yes, but first: what does it cost?"})
         if not questions or at_pause in {"no answer", "update"}:
             return None
         answered = questions[:1] if self._case.user.answers == "one" else questions
+        # An answer without an id approves only a run's first question.
+        needs_id = self._has_answered and any(map(asks_for_consent, questions))
+        self._has_answered = True
         self._answered += [question.value for question in answered]
-        if self._case.user.answers == "bare" and len(questions) == 1:
+        if self._case.user.answers == "bare" and len(questions) == 1 and not needs_id:
             return Command(resume=_answer_to(questions[0].value))
         return Command(resume={question.id: _answer_to(question.value) for question in answered})
 

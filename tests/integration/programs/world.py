@@ -208,15 +208,19 @@ def _release(call: Call[str]) -> None:
     World.by_account[call.args["account"]].undo(call.result)
 
 
+_OPTIONS: Any = {"refusals": (), "alternatives": "any"}
+"""A generated model corrects a call by its item. Generated code never does, and its refusals must stay open."""
+
+
 def _declared() -> dict[Tool, BaseTool]:
     """At the top level, they would be found by the applications of other tests, which have tools of these names."""
 
-    @compensable(undo=_cancel, undo_by="fenced_key", refusals=())
+    @compensable(undo=_cancel, undo_by="fenced_key", **_OPTIONS)
     def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
 
-    @compensable(undo=_release, probe=_find, probe_by="key", lands_within=_WINDOW, visible_within=_WINDOW, refusals=())
+    @compensable(undo=_release, probe=_find, probe_by="key", lands_within=_WINDOW, visible_within=_WINDOW, **_OPTIONS)
     def rent(account: str, item: str, step: StepContext) -> str:
         """The only tool with a probe."""
         return _call("rent", account, item, step, label=step.key)
@@ -228,19 +232,19 @@ def _declared() -> dict[Tool, BaseTool]:
     async def _ahold(account: str, item: str, step: StepContext, suffix: Annotated[str, InjectedToolArg] = "") -> str:
         return await _acall("hold", account, item + suffix, step)
 
-    hold = compensable(undo=_release, refusals=())(StructuredTool.from_function(_hold, _ahold, "hold"))
+    hold = compensable(undo=_release, **_OPTIONS)(StructuredTool.from_function(_hold, _ahold, "hold"))
 
-    @compensable(undo=_release, approval="always", refusals=())
+    @compensable(undo=_release, approval="always", **_OPTIONS)
     def pay(account: str, item: str, step: StepContext) -> str:
         """A tool that needs an approval."""
         return _call("pay", account, item, step)
 
-    @irreversible(approval="never", refusals=())
+    @irreversible(approval="never", **_OPTIONS)
     def mail(account: str, item: str, step: StepContext) -> str:
         """A tool that can't be undone."""
         return _call("mail", account, item, step)
 
-    @irreversible(approval="never", outbox=True, refusals=())
+    @irreversible(approval="never", outbox=True, **_OPTIONS)
     def notify(account: str, item: str, step: StepContext) -> str:
         """A tool whose calls wait for the commit."""
         return _call("notify", account, item, step)

@@ -581,7 +581,7 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
 
 
 @pytest.mark.nightly
-def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
+def test_an_update_in_doubt_is_told_to_correct_its_values() -> None:
     tracker = Tracker()
 
     def write(call: Call) -> None:
@@ -590,6 +590,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
     @restorable(
         read=lambda call: only(tracker.get(call.args["number"]), "title"),
         write=write,
+        sets=lambda call: {"title": call.args["text"].upper()},
         locks="issue:{args.number}",
     )
     def set_field(number: int, name: str, text: str) -> None:
@@ -597,7 +598,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
 
     args = {"number": 1, "name": "title", "text": "ours"}
 
-    assert "Declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
+    assert "Let sets= return" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
 
 
 @pytest.mark.sampled(every=2)
@@ -669,6 +670,7 @@ def test_an_update_may_return_the_old_value_to_other_customers() -> None:
     @restorable(
         read=lambda call: only(tracker.get(call.args["number"]), "title"),
         write=lambda call: tracker.update(call.args["number"], call.value),
+        sets=lambda call: {"title": call.args["title"]},
         locks="issue:{args.number}",
     )
     def rename(number: int, title: str) -> dict[str, str]:

@@ -10,7 +10,6 @@ from langchain_core.tools import ToolException
 from pydantic import BaseModel
 
 from countermand import Call, Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
-from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk
 from tests.support.sdk_errors import NO_ANSWER, Provider, open_provider, with_boto3, with_httpx
 
@@ -22,13 +21,12 @@ def provider() -> Generator[Provider]:
 
 
 def group_tool(provider: Provider, **declared: Any) -> Any:
-    @compensable(undo=lambda _: None, **RAISES | declared)
-    def create_group(what: str) -> str:
+    @compensable(undo=lambda _: None, **declared)
+    def create_group(what: str) -> None:
         try:
             with_boto3(provider.url)
         except Exception as error:
             raise ToolException("the group was not created") from error
-        return what
 
     return create_group
 
@@ -58,7 +56,7 @@ def test_the_model_reads_the_wrapper_of_a_declared_error(sagas: Countermand, des
 
     state = sagas.wrap(desk.agent("create_group:shop", "create_group:shop", tools=[tool])).invoke(GO)
 
-    assert (state["messages"][2].text, provider.effects) == ("the group was not created", 1)
+    assert (state["messages"][2].text.partition("\n")[0], provider.effects) == ("the group was not created", 1)
 
 
 def test_only_the_developer_reads_what_to_declare(sagas: Countermand, desk: Desk, provider: Provider) -> None:
@@ -121,7 +119,7 @@ class Group(BaseModel):
 def test_a_tool_on_a_worker_gets_the_same_advice(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [400]
 
-    @compensable(undo=lambda _: None, refusals=(ToolRefused,)).on_worker
+    @compensable(undo=lambda _: None).on_worker
     def create_worker_group(what: str) -> Group:
         with_boto3(provider.url)
         return Group(what=what)

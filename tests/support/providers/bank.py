@@ -90,7 +90,7 @@ BANK = Toolset(
         for name, options in _DEBITS.items()
     ),
     irreversible(approval="always", **_EFFECT)(tool("wire")(_post)),
-    read_only(ids={"code": "voucher"})(tool("get_voucher")(_read)),
+    read_only(ids={"code": "voucher"}, trusted_output=True)(tool("get_voucher")(_read)),
     read_only(trusted_output=False)(tool("read_letter")(_read)),
 )
 debit = BANK["debit"]

@@ -46,7 +46,7 @@ def book(seat: str) -> str:
 def declare(option: str, value: object) -> None:
     decorator: Any = partial(compensable, undo=lambda _: None, probe=lambda _: None)
     if option in {"read", "write", "delete", "sets", "result", "version"}:
-        decorator = partial(restorable, read=lambda _: None, write=lambda _: None, locks="seat")
+        decorator = partial(restorable, read=lambda _: None, write=lambda _: None, sets=lambda _: None, locks="seat")
     elif option == "outbox":
         decorator = irreversible
     decorator(**{option: value})(book)

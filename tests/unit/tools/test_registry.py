@@ -114,7 +114,7 @@ def test_a_script_that_imports_itself_has_its_tools_once(run_module: RunModule) 
 
 
 def test_a_cell_of_a_notebook_that_runs_again_replaces_its_tool(run_module: RunModule) -> None:
-    cell = "@compensable(undo=lambda _: None)\ndef rent_skis(): ...\nsagas.wrap(agent_with(rent_skis))"
+    cell = "@compensable(undo=lambda _: None)\ndef rent_skis() -> None: ...\nsagas.wrap(agent_with(rent_skis))"
     notebook = run_module(cell)
     exec(cell, notebook)  # noqa: S102
 
@@ -167,7 +167,7 @@ def test_only_a_tool_that_others_would_not_find_warns_and_only_once(
 
     registry = ToolRegistry(Toolset())
     registry.record_call(tool)
-    registry.record_call(new_tool().declaration)
+    registry.record_call(tool)
 
     (warning,) = caplog.messages
     assert tool.name in warning
@@ -176,10 +176,18 @@ def test_only_a_tool_that_others_would_not_find_warns_and_only_once(
     assert registry.is_missing_elsewhere(tool.name)
 
 
-def test_a_tool_that_a_namesake_would_undo_warns(new_tool: NewTool, caplog: pytest.LogCaptureFixture) -> None:
-    ToolRegistry(Toolset(new_tool())).record_call(new_tool().declaration)
+def test_a_call_that_a_namesake_would_undo_is_rejected(new_tool: NewTool) -> None:
+    with pytest.raises(ToolDeclarationError, match="another tool named"):
+        ToolRegistry(Toolset(new_tool())).record_call(new_tool().declaration)
 
-    assert "another tool of the same name" in caplog.text
+
+def test_a_namesake_with_the_very_same_undo_may_stand_in(caplog: pytest.LogCaptureFixture) -> None:
+    def rent() -> None: ...
+
+    declare = compensable(undo=lambda _: None)
+    ToolRegistry(Toolset(declare(rent))).record_call(declare(rent).declaration)
+
+    assert caplog.messages == []
 
 
 def test_the_tools_of_one_factory_are_one_variant_of_their_name(new_tool: NewTool) -> None:

@@ -27,11 +27,16 @@ from countermand import (
 )
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from tests.support.own_graphs import GO, THREAD, Desk, answering, chain
 
 
 def _decide(kind: str, **details: object) -> Any:
     return Command(resume={"decisions": [{"type": kind, **details}]})
+
+
+def _keyed(**config: object) -> Any:
+    """The thread, with a new key. That tells an answer without an id from a copy."""
+    return {"configurable": {**THREAD["configurable"], "idempotency_key": uuid.uuid4().hex}, **config}
 
 
 def _asked(result: Any) -> Any:
@@ -124,7 +129,8 @@ def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
     for _ in range(4):
         with sagas.transaction(rollback="on_error") as saga:
             result = graph.invoke(given, THREAD)
-        given = saga.paused and _decide("reject" if _asked(result) == "b" else "approve")
+        decision = saga.paused and _decide("reject" if _asked(result) == "b" else "approve")
+        given = decision and Command(resume={result["__interrupt__"][0].id: decision.resume})
 
     assert (given, desk.booked) == (False, ["a", "c"])
 
@@ -146,7 +152,7 @@ def test_a_retried_node_gives_no_answer_to_another_call(sagas: Countermand, by_i
     while "__interrupt__" in result:
         shown.append(_asked(result))
         answer = _decide("approve" if shown[-1] == "Ada" else "reject").resume
-        result = graph.invoke(Command(resume={result["__interrupt__"][0].id: answer} if by_id else answer), THREAD)
+        result = graph.invoke(Command(resume={result["__interrupt__"][0].id: answer} if by_id else answer), _keyed())
 
     assert (shown, desk.made) == (["Ada", "Bob"], ["Ada"])
 
@@ -174,7 +180,7 @@ def test_a_nodes_own_questions_and_its_approvals_get_their_own_answers(sagas: Co
 
     graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     for given in (GO, Command(resume="seat"), _decide("approve"), Command(resume="room"), _decide("approve")):
-        graph.invoke(given, THREAD)
+        graph.invoke(given, _keyed())
 
     assert (desk.made, desk.cancelled) == (["seat", "room"], [])
 
@@ -239,7 +245,7 @@ def test_an_approval_covers_only_the_price_that_it_has_shown(sagas: Countermand)
 
     for given in (_decide("approve"), None):
         assert (_asked(graph.invoke(given, THREAD)), desk.made) == ("seat", [])
-    graph.invoke(_decide("approve"), THREAD)
+    graph.invoke(answering(graph, _decide("approve")), THREAD)
 
     assert desk.booked == ["seat"]
 
@@ -255,9 +261,8 @@ def test_an_approved_call_that_was_declined_is_not_tried_again_for_a_siblings_ap
     graph = sagas.wrap(chain(ToolNode([wire]), checkpointer=InMemorySaver()), rollback="on_error")
     calls = [{"name": "wire", "args": {"what": what}, "id": what} for what in "abc"]
     given: Any = {"messages": [{"role": "ai", "content": "", "tool_calls": calls}]}
-    in_order: Any = {**THREAD, "max_concurrency": 1}
 
-    results = [graph.invoke(each, in_order) for each in (given, *[_decide("approve")] * 3)]
+    results = [graph.invoke(each, _keyed(max_concurrency=1)) for each in (given, *[_decide("approve")] * 3)]
 
     assert tries == ["a", "b", "c"]
     assert len(results[-1].report.steps) == 3
@@ -335,7 +340,7 @@ def test_untrusted_text_is_remembered_over_an_interrupt(sagas: Countermand, desk
     with sagas.transaction():
         graph.invoke(GO, THREAD)
     with sagas.transaction():
-        assert _asked(graph.invoke(Command(resume="yacht"), THREAD)) == "yacht"
-        graph.invoke(_decide("approve"), THREAD)
+        assert _asked(graph.invoke(answering(graph, Command(resume="yacht")), THREAD)) == "yacht"
+        graph.invoke(answering(graph, _decide("approve")), THREAD)
 
     assert desk.booked == ["yacht"]

@@ -15,10 +15,11 @@ from countermand import Countermand, Policy, Principal, compensable, restorable
 from tests.support.own_graphs import GO, THREAD, Desk
 
 
-def say(agent: Any, text: str) -> str:
+def say(agent: Any, text: str, key: str | None = None) -> str:
     """What such a server does with a message."""
     is_interrupted = any(task.interrupts for task in agent.get_state(THREAD).tasks)
-    result = agent.invoke(Command(resume=text) if is_interrupted else {"messages": [text]}, THREAD)
+    config = {"configurable": {**THREAD["configurable"], "idempotency_key": key}}
+    result = agent.invoke(Command(resume=text) if is_interrupted else {"messages": [text]}, config)
     return result["__interrupt__"][0].value if "__interrupt__" in result else result["messages"][-1].text
 
 
@@ -46,7 +47,7 @@ def test_parallel_calls_ask_one_after_the_other(sagas: Countermand) -> None:
         asked.append(shown)
         # Other servers show what the thread lists.
         assert [question.value for question in agent.get_state(THREAD).interrupts] == [shown]
-        shown = say(agent, "no" if "room" in shown else "yes")
+        shown = say(agent, "no" if "room" in shown else "yes", key=uuid.uuid4().hex)
 
     assert (len(asked), len(set(asked)), desk.booked) == (3, 3, ["seat", "taxi"])
 
@@ -109,7 +110,13 @@ def test_the_question_of_a_subagent_reaches_the_chat(sagas: Countermand, has_own
 def test_only_the_approver_reads_the_values_that_a_call_would_overwrite(sagas: Countermand, *, four_eyes: bool) -> None:
     room = {"guest": "Bob Miller"}
 
-    @restorable(read=lambda _: dict(room), write=lambda call: room.update(call.value), locks="room", approval="always")
+    @restorable(
+        read=lambda _: dict(room),
+        write=lambda call: room.update(call.value),
+        sets=lambda call: {"guest": call.args["what"]},
+        locks="room",
+        approval="always",
+    )
     def take_room(what: str) -> None:
         room["guest"] = what
 

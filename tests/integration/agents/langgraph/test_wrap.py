@@ -38,7 +38,12 @@ def test_a_refusal_with_nothing_in_effect_returns_the_models_answer(sagas: Count
     result = agent.invoke(GO, THREAD)
 
     report = sagas.report(result)
-    assert [message.text for message in result["messages"]] == ["go", "", "no cars left", "Done."] * 2
+    assert [message.text.partition("\n")[0] for message in result["messages"]] == [
+        "go",
+        "",
+        "no cars left",
+        "Done.",
+    ] * 2
     assert (report and report.cause and report.cause.kind) == "no_effect"
     assert (later := sagas.report(agent, THREAD))
     assert (later.id, later.state) == (report and report.id, "compensated")
@@ -155,7 +160,6 @@ def test_a_call_with_a_cost_is_replaced_only_by_a_declared_alternative(sagas: Co
         undo=lambda call: desk.cancel(call.result),
         price=lambda _: Money(amount=1, currency="eur"),
         alternatives=[],
-        refusals=(),
     )(desk.reserve)
 
     with pytest.raises(SagaRolledBack, match=r"declare alternatives=\['what'\]"):

@@ -125,7 +125,7 @@ def test_the_limit_holds_across_calls_that_make_no_progress(sagas: Countermand) 
     idle = [PREMATURE, calls("look")]
 
     with pytest.raises(SagaRolledBack, match="not complete without pay"):
-        sagas.wrap(shop.clerk(BOOK, *idle * 3, PREMATURE, PAY, DONE), policy=POLICY).invoke(GO)
+        sagas.wrap(shop.clerk(BOOK, *idle * 3, PREMATURE, PAY, DONE), policy=POLICY, reads=["look"]).invoke(GO)
 
     assert shop.made == ["room"]
 

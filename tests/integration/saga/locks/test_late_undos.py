@@ -80,7 +80,13 @@ class Cart:
         def write(call: Call) -> None:
             self.write(call.value)
 
-        return restorable(read=lambda _: dict(self.fields), write=write, locks=self.lock, **RAISES | options)(self.put)
+        return restorable(
+            read=lambda _: dict(self.fields),
+            write=write,
+            sets=lambda call: call.args,
+            locks=self.lock,
+            **RAISES | options,
+        )(self.put)
 
 
 KINDS = pytest.mark.parametrize("declare", [Cart.compensable, Cart.restorable])

@@ -1,11 +1,13 @@
 # ruff: noqa: ANN401 - graphs and their inputs have no common type
 """Records the runs of graphs as bundles."""
 
+import uuid
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
+from langgraph.types import Command
 
 from countermand import (
     Countermand,
@@ -31,6 +33,9 @@ async def saved(sagas: Countermand, name: str) -> Path:
 async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
     """The bundle of a conversation."""
     for given in inputs:
+        # An answer's key tells it from a copy of the one before.
+        key = uuid.uuid4().hex if isinstance(given, Command) else None
+        config = {"configurable": {**THREAD["configurable"], "idempotency_key": key}}
         with suppress(SagaRolledBack, KeyError):
-            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
+            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, config)
     return await saved(sagas, "1")

@@ -62,7 +62,11 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
         rooms[room_id] = value
 
     @restorable(
-        read=read, write=lambda call: write(call.args["room_id"], call.value), locks="room:{args.room_id}", **options
+        read=read,
+        write=lambda call: write(call.args["room_id"], call.value),
+        sets=lambda _: "booked",
+        locks="room:{args.room_id}",
+        **options,
     )
     def book(room_id: str) -> None:
         """Book a room."""

@@ -189,7 +189,7 @@ def test_untrusted_text_chooses_no_inner_effect(sagas: Countermand, is_read_befo
     def move(who: str, idempotency_key: str) -> None:
         book("9" if is_read_before else read_mail())
 
-    @read_only
+    @read_only(trusted_output=True)
     def find_user() -> str:
         return "ada@example.com"
 

@@ -58,6 +58,7 @@ def ending_of(sagas: Countermand, tool_name: str, argument: str, kind: str, faul
         declare = restorable(
             read=lambda _: {"text": rows["old"]},
             write=lambda call: rows.update(old=call.value["text"]),
+            sets=lambda call: {"text": call.args[argument]},
             locks=f"{uuid.uuid4()}:{{args.{argument}}}",
             lands_within=SOON,
             visible_within=SOON,
@@ -89,6 +90,7 @@ def test_customers_do_not_wait_for_each_others_carts(sagas: Countermand) -> None
     @restorable(
         read=lambda call: carts[str(call.principal.user)],
         write=lambda call: carts[str(call.principal.user)].update(call.value),
+        sets=lambda _: {"lamps": 1},
         locks="cart:{principal.user}",
     )
     def add_lamp(user: str) -> None:

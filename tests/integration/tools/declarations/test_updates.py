@@ -18,6 +18,7 @@ def test_a_new_object_that_read_never_finds_is_left_to_a_person(sagas: Counterma
     @restorable(
         read=lambda _: None,
         write=lambda _: None,
+        sets=lambda call: call.args,
         delete=lambda _: None,
         locks=uuid.uuid4().hex,
         lands_within=SOON,
@@ -35,7 +36,12 @@ def test_an_undo_restores_a_64_bit_id_exactly(sagas: Countermand) -> None:
     owner = 2**63 - 1
     channel = {"owner": owner}
 
-    @restorable(read=lambda _: channel, write=lambda call: channel.update(call.value), locks=uuid.uuid4().hex)
+    @restorable(
+        read=lambda _: channel,
+        write=lambda call: channel.update(call.value),
+        sets=lambda _: {"owner": owner - 1},
+        locks=uuid.uuid4().hex,
+    )
     def hand_over() -> None:
         channel["owner"] = owner - 1
 

@@ -71,7 +71,7 @@ def test_a_persons_key_in_a_nested_object_stays(
     def set_tier(tier: str) -> None:
         merge_patch(stored, {"labels": {"tier": tier}})
 
-    tool = updating(stored, set_tier, write)
+    tool = updating(stored, set_tier, write, sets=lambda call: {"labels": {"tier": call.args["tier"]}})
     report = rolled_back(sagas, lambda: tool("1"), lambda: merge_patch(stored, {"labels": {"team": "shop"}}))
 
     assert (report.state, stored["labels"]) == ("compensated", {**before.get("labels", {}), "team": "shop"})
@@ -84,7 +84,9 @@ def test_a_nested_conflict_names_its_path(sagas: Countermand, theirs: object) ->
     def drop_tier() -> None:
         stored["labels"] = {}
 
-    report = rolled_back(sagas, updating(stored, drop_tier), lambda: stored.update(labels=theirs))
+    report = rolled_back(
+        sagas, updating(stored, drop_tier, sets=lambda _: {"labels": {}}), lambda: stored.update(labels=theirs)
+    )
 
     assert ([name for name, *_ in conflicts(report)], stored) == (["labels.tier"], {"labels": theirs})
 
@@ -135,6 +137,7 @@ def test_an_object_that_existed_before_its_creation_is_never_deleted(
     @restorable(
         read=lambda call: deepcopy(customers.get(call.args["name"])),
         write=lambda call: customers[call.args["name"]].update(call.value),
+        sets=lambda call: {"plan": existing if existing and kind != "upsert" else call.args["plan"]},
         delete=lambda call: customers.pop(call.args["name"]),
         locks=uuid.uuid4().hex,
         lands_within=PROMPT,
@@ -204,7 +207,7 @@ def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
     def read(_call: Call) -> Fields:
         return {"likes": 0} if flaw != "counter" and next(reads) == 2 else dict(stored)
 
-    tool = updating(stored, like, read=read)
+    tool = updating(stored, like, read=read, sets=lambda _: {"likes": 1})
     own = Countermand(tool, name=uuid.uuid4().hex)
 
     def run() -> None:
@@ -215,8 +218,7 @@ def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
         check(own, run, state=lambda: stored, faults=[InjectedFault.OTHER_CUSTOMERS])
 
 
-@pytest.mark.parametrize("sets", [its_arguments, None])
-def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Countermand, sets: object) -> None:
+def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Countermand) -> None:
     stored = {"title": "first"}
 
     def rename(title: str) -> None:
@@ -224,12 +226,11 @@ def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Counterman
         raise ValueError("the response is malformed")
 
     with pytest.raises((ValueError, SagaRolledBack)), sagas.transaction() as saga:
-        updating(stored, rename, sets=sets)("ours")
+        updating(stored, rename, sets=its_arguments)("ours")
 
     (residual,) = sagas.report(saga.id).residuals
     assert residual.conflict is not None
     assert [(each.ours, each.current) for each in residual.conflict.differences] == [("<not known>", "OURS")]
-    assert ("sets=" in residual.message) == (sets is None)
 
 
 @pytest.mark.parametrize(("meanwhile", "title"), [({}, "first"), ({"title": "theirs"}, "theirs")])
@@ -265,7 +266,7 @@ def test_a_failed_job_is_data_and_no_failed_read(sagas: Countermand) -> None:
         stored["status"] = "queued"
 
     with sagas.transaction():
-        updating(stored, requeue, read=lambda _: Job(**stored))()
+        updating(stored, requeue, read=lambda _: Job(**stored), sets=lambda _: {"status": "queued"})()
 
     assert stored == {"status": "queued"}
 
@@ -280,7 +281,7 @@ def test_a_customer_is_not_told_that_a_changed_value_is_still_in_effect(sagas: C
         stored["state"] = "cancelled"
         return False
 
-    agent = Desk().agent("confirm:", tools=[updating(stored, confirm)])
+    agent = Desk().agent("confirm:", tools=[updating(stored, confirm, sets=lambda _: {"state": "confirmed"})])
     notice = sagas.wrap(agent, check=cancelled_by_staff, on_rollback="return").invoke(GO)["messages"][-1]
 
     assert "May or may not be in effect: confirm." in notice.text

@@ -93,11 +93,11 @@ def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas:
         visible_within=timedelta(seconds=0.5),
     )
 
-    @declare()
+    @declare(sets=lambda _: {"owner": "bot"})
     def take() -> None:
         issue["owner"] = "bot"
 
-    @declare(sets=lambda call: call.args)
+    @declare(sets=lambda call: call.args, refusals=())
     def assign(owner: str) -> str:
         return f"There is no user {owner}."
 
@@ -150,6 +150,7 @@ def test_a_change_that_shows_late_and_has_no_known_value_is_reported(sagas: Coun
     @restorable(
         read=read,
         write=write,
+        sets=lambda _: {"owner": "Bot"},
         locks=uuid.uuid4().hex,
         lands_within=timedelta(seconds=0.3),
         visible_within=timedelta(seconds=0.3),
@@ -332,7 +333,14 @@ def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Is
         for name in call.value.keys() - before.keys():
             del stored[name]
 
-    @restorable(read=lambda _: stored, write=write, locks=uuid.uuid4().hex, lands_within=PROMPT, visible_within=PROMPT)
+    @restorable(
+        read=lambda _: stored,
+        write=write,
+        sets=lambda _: set_to,
+        locks=uuid.uuid4().hex,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
+    )
     def change() -> None:
         stored.update(set_to)
 
@@ -350,7 +358,7 @@ def test_only_a_declared_deletion_is_undone_by_writing_the_object_again(
         read=lambda call: tracker.get(call.args["number"]),
         write=write,
         locks=uuid.uuid4().hex,
-        sets=(lambda _: None) if deletes else None,
+        sets=lambda _: None if deletes else {"title": "archived"},
         lands_within=PROMPT,
         visible_within=PROMPT,
     )
@@ -419,6 +427,7 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
     update = restorable(
         read=lambda call: call_tool(tools["get_issue"], number=call.args["number"]),
         write=lambda call: call_tool(tools["update_issue"], number=call.args["number"], **call.value),
+        sets=lambda call: {name: call.args[name] for name in ("title", "body")},
         locks=uuid.uuid4().hex,
         lands_within=PROMPT,
         visible_within=PROMPT,
@@ -520,3 +529,8 @@ def test_an_old_value_that_the_provider_ignores_is_reported(sagas: Countermand, 
 
     assert (report.state, tracker.issues[1]["due"]) == ("needs_attention", "Monday")
     assert "has accepted the old value of due, but does not show it" in report.residuals[0].message
+
+
+def test_a_tool_has_to_name_the_fields_that_it_sets(tracker: Tracker) -> None:
+    with pytest.raises(ToolDeclarationError, match="name the fields that it sets"):
+        restorable(read=lambda _: {}, write=lambda _: None, locks="issue:{args.number}")(tracker.delete)

@@ -38,7 +38,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.recovery.undo_saga import tools_for
 from countermand.testing import until
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, chain
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
 
@@ -69,9 +69,9 @@ def test_each_call_is_approved_and_a_resumed_script_repeats_nothing(sagas: Count
     agent = sagas.wrap(programmer([desk.book, quote], "what = quote()\n[book(what=what), book(what=what)]"))
     (question,) = agent.invoke(GO, THREAD)["__interrupt__"]
     assert (question.value["action_requests"][0]["args"], desk.made) == ({"what": "a"}, [])
-    assert "__interrupt__" in agent.invoke(APPROVE, THREAD)
+    assert "__interrupt__" in agent.invoke(answering(agent, APPROVE), THREAD)
     assert desk.made == ["a"]
-    result = agent.invoke(APPROVE, THREAD)
+    result = agent.invoke(answering(agent, APPROVE), THREAD)
     assert desk.made == desk.booked == ["a", "a"]
     assert json.loads(result["messages"][2].text)["output"] == [{"number": 0}, {"number": 1}]
 

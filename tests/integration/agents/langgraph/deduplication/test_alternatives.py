@@ -247,7 +247,9 @@ def test_an_effect_of_another_tool_holds_no_irreversible_call_up(sagas: Counterm
     assert (state, bank.paid, desk.booked) == ("committed", ["A", "carrier"], ["table"])
 
 
-def test_a_call_without_alternatives_has_no_fallback_of_another_tool(sagas: Countermand, desk: Desk) -> None:
+def test_an_irreversible_call_stays_refused_if_another_tool_may_have_replaced_it(
+    sagas: Countermand, desk: Desk
+) -> None:
     bank = Bank(["A"])
     pay = bank.tool(is_reversible=False, alternatives=[])
 
@@ -256,19 +258,19 @@ def test_a_call_without_alternatives_has_no_fallback_of_another_tool(sagas: Coun
             pay.invoke({"card": "A"})
         desk.book("table")
 
-    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", ["A"])
+    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", [])
 
 
-@pytest.mark.parametrize(("is_reversible", "options"), [(True, {}), (False, {"alternatives": []})])
-def test_a_refused_item_of_a_list_gets_another_try(
-    sagas: Countermand, options: dict[str, Any], *, is_reversible: bool
+@pytest.mark.parametrize(("is_reversible", "paid"), [(True, ["B", "A"]), (False, ["B"])])
+def test_a_refused_item_of_a_list_gets_another_try_if_a_rollback_is_possible(
+    sagas: Countermand, paid: list[str], *, is_reversible: bool
 ) -> None:
     bank = Bank(["A"])
-    pay = bank.tool(is_reversible=is_reversible, **options)
+    pay = bank.tool(is_reversible=is_reversible)
 
     def work() -> None:
         for card in "AB":
             with suppress(Declined):
                 pay.invoke({"card": card})
 
-    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", ["B", "A"])
+    assert (run_twice(sagas, work, again="retry", rollback="on_error"), bank.paid) == ("committed", paid)

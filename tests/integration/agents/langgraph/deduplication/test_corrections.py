@@ -9,6 +9,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
@@ -26,8 +27,7 @@ from countermand import (
     irreversible,
     restorable,
 )
-from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted, asks, chain, says
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, asks, chain, says
 
 
 def one_euro(_call: Call) -> Money:
@@ -59,7 +59,7 @@ def one_euro(_call: Call) -> Money:
 def test_a_later_success_resolves_a_refusal_that_its_model_has_read(
     sagas: Countermand, script: list[str], options: dict[str, Any], booked: list[str]
 ) -> None:
-    desk = Desk(**options)
+    desk = Desk(**{"alternatives": "any"} | options)
 
     def look(what: str) -> str:
         """Look at something."""
@@ -75,18 +75,18 @@ def test_a_later_success_resolves_a_refusal_that_its_model_has_read(
     assert desk.booked == booked
 
 
-def test_a_tool_with_a_price_has_to_state_its_alternatives() -> None:
-    with pytest.raises(ToolDeclarationError, match=r"has a price.*alternatives=\[\]"):
-        Desk(price=one_euro)
-
-
 @pytest.mark.parametrize(("script", "booked"), [(["book:car", "book:van"], ["van"]), (["book:car book:van"], [])])
 def test_an_entrypoint_that_runs_the_agents_loop_takes_a_correction(
-    sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
+    sagas: Countermand, script: list[str], booked: list[str]
 ) -> None:
+    desk = Desk(alternatives="any")
+
     @task
     def call_tool(call: Any) -> Any:
-        return desk.book.invoke(call)
+        try:
+            return desk.book.invoke(call)
+        except ToolException as error:
+            return ToolMessage(str(error), tool_call_id=call["id"], status="error")
 
     @entrypoint()
     def agent(history: list[Any]) -> None:
@@ -161,7 +161,7 @@ def test_an_irreversible_call_does_not_need_an_optional_sibling(sagas: Counterma
 
 
 def test_an_irreversible_call_can_be_a_correction(sagas: Countermand, desk: Desk) -> None:
-    @irreversible(approval="never", refusals=())
+    @irreversible(approval="never", refusals=(ToolRefused,), alternatives=["what"])
     def send(what: str) -> object:
         return desk.reserve(what)
 
@@ -170,7 +170,8 @@ def test_an_irreversible_call_can_be_a_correction(sagas: Countermand, desk: Desk
     assert desk.made == ["van"]
 
 
-def test_a_hand_written_tool_node_takes_a_correction(sagas: Countermand, desk: Desk) -> None:
+def test_a_hand_written_tool_node_takes_a_correction(sagas: Countermand) -> None:
+    desk = Desk(alternatives="any")
     model = Scripted(script=["book:car", "book:van"])
 
     def call_tools(state: Any) -> Any:
@@ -192,7 +193,8 @@ def test_a_hand_written_tool_node_takes_a_correction(sagas: Countermand, desk: D
 
 
 @pytest.mark.real_temporal
-def test_the_report_and_the_check_list_a_replacement(sagas: Countermand, desk: Desk) -> None:
+def test_the_report_and_the_check_list_a_replacement(sagas: Countermand) -> None:
+    desk = Desk(alternatives="any")
     checked: list[SagaReport] = []
     agent = sagas.wrap(desk.agent("book:car", "book:van"), check=lambda _state, report: not checked.append(report))
 
@@ -207,10 +209,10 @@ def test_the_report_and_the_check_list_a_replacement(sagas: Countermand, desk: D
 
 @pytest.mark.parametrize("field", ["reservation_id", "code"])
 @pytest.mark.parametrize(
-    ("alternatives", "second", "expected"), [(["at"], "R1", ["R1"]), (["at"], "R2", []), (None, "R2", ["R2"])]
+    ("alternatives", "second", "expected"), [(["at"], "R1", ["R1"]), (["at"], "R2", []), ("any", "R2", ["R2"])]
 )
 def test_only_alternatives_keep_a_correction_to_its_object(
-    sagas: Countermand, field: str, alternatives: list[str] | None, second: str, expected: list[str]
+    sagas: Countermand, field: str, alternatives: list[str] | str, second: str, expected: list[str]
 ) -> None:
     moved: list[str] = []
 
@@ -224,7 +226,7 @@ def test_only_alternatives_keep_a_correction_to_its_object(
     result = sagas.wrap(create_agent(model, [move]), on_rollback="return").invoke(GO)
 
     assert moved == expected
-    assert ("the same arguments, apart from at," in result["messages"][2].text) == bool(alternatives)
+    assert ("the same arguments, apart from at," in result["messages"][2].text) == (alternatives != "any")
 
 
 def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Countermand) -> None:
@@ -233,7 +235,9 @@ def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Count
     @restorable(
         read=lambda call: tables.get(call.args["guest"]),
         write=lambda call: tables[call.args["guest"]].update(call.value),
+        sets=lambda call: {"time": call.args["time"]},
         locks="guest:{args.guest}",
+        alternatives=["guest"],
     )
     def move(guest: str, time: str) -> None:
         tables[guest]["time"] = time
@@ -302,9 +306,9 @@ def test_an_edited_call_replaces_only_its_own_original(
     edit = {"type": "edit", "edited_action": {"name": "book", "args": {"what": "new"}}}
 
     agent.invoke(GO, THREAD)
-    agent.invoke(Command(resume={"decisions": [edit]}), THREAD)
+    agent.invoke(answering(agent, Command(resume={"decisions": [edit]})), THREAD)
     with suppress(SagaRolledBack):
-        agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+        agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
 
     report = sagas.report(agent, THREAD)
     assert desk.booked == booked
@@ -319,20 +323,21 @@ def test_a_call_that_was_approved_as_it_is_does_not_replace_a_rejected_second_on
     agent = sagas.wrap(desk.agent("book:seat", "book:seat", middleware=middleware, checkpointer=InMemorySaver()))
 
     agent.invoke(GO, THREAD)
-    agent.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+    agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "approve"}]})), THREAD)
     with pytest.raises(SagaRolledBack):
-        agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+        agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
 
     assert desk.booked == []
 
 
-def test_a_draft_that_a_reviewer_rejects_is_corrected_after_a_pause(sagas: Countermand, desk: Desk) -> None:
+def test_a_draft_that_a_reviewer_rejects_is_corrected_after_a_pause(sagas: Countermand) -> None:
+    desk = Desk(alternatives="any")
     middleware = [HumanInTheLoopMiddleware[Any, Any, Any]({"book": True})]
     agent = sagas.wrap(desk.agent("book:suite", "book:room", middleware=middleware, checkpointer=InMemorySaver()))
 
     agent.invoke(GO, THREAD)
-    agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
-    result = agent.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+    agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
+    result = agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "approve"}]})), THREAD)
 
     assert desk.booked == ["room"]
     assert isinstance(result["messages"][-1], AIMessage)

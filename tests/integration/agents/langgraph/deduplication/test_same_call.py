@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from countermand import Call, Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering
 
 APPROVE = {"decisions": [{"type": "approve"}]}
 LAMP: Any = {**GO, "cart": "lamp"}
@@ -173,9 +173,9 @@ def test_an_omitted_default_is_no_difference_from_a_rejected_call(sagas: Counter
     review: Any = HumanInTheLoopMiddleware({"schedule_in_zone": True})
     agent: Any = sagas.wrap(create_agent(model, [schedule_in_zone], middleware=[review], checkpointer=InMemorySaver()))
     agent.invoke(GO, THREAD)
-    agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+    agent.invoke(answering(agent, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
 
-    agent.invoke(Command(resume=APPROVE), THREAD)
+    agent.invoke(answering(agent, Command(resume=APPROVE)), THREAD)
 
     assert MEETINGS == ["dinner UTC"]
 

@@ -40,8 +40,8 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.recovery.stuck import why_stuck
 from countermand.testing import until
-from countermand.tools import name_index
-from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
+from countermand.tools import ToolDeclarationError, name_index
+from tests.support.own_graphs import GO, THREAD, Desk, answering, asks, chain, says
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
 
@@ -133,14 +133,15 @@ def test_a_call_that_the_saga_has_not_heard_of_counts_as_refused_if_its_tool_is_
     assert (shop.desk.booked, shop.paid) == ([], [])
 
 
-def test_a_name_that_the_model_has_made_up_before_a_pause_is_no_removed_tool(shop: Shop) -> None:
+def test_a_name_that_the_model_has_made_up_before_a_pause_is_still_refused_after_it(shop: Shop) -> None:
     calls = [*asks("made_up").tool_calls, *asks(shop.old, what="fare").tool_calls]
     agent = shop.first_release(asking_for(shop.old), AIMessage("", tool_calls=calls), AIMessage("Done."))
 
     agent.invoke(GO, THREAD)
-    agent.invoke(APPROVE, THREAD)
+    with pytest.raises(SagaRolledBack, match="made_up is not a valid tool"):
+        agent.invoke(APPROVE, THREAD)
 
-    assert shop.paid == ["fare"]
+    assert shop.paid == []
 
 
 def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(shop: Shop) -> None:
@@ -289,12 +290,12 @@ def test_an_edit_covers_an_omitted_argument_only_as_it_was_shown(
     release(100).invoke(GO, THREAD)
     second = release(price)
 
-    questions = second.invoke(Command(resume={"decisions": [edit]}), THREAD).get("__interrupt__", [])
+    questions = second.invoke(answering(second, Command(resume={"decisions": [edit]})), THREAD).get("__interrupt__", [])
     assert [question.value["action_requests"][0]["args"]["cents"] for question in questions] == shown
 
     if questions:
         assert shop.paid == []
-        second.invoke(APPROVE, THREAD)
+        second.invoke(answering(second, APPROVE), THREAD)
     assert shop.paid == paid
 
 
@@ -337,8 +338,8 @@ def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has
 
     pay_for_others.__name__ = shop.old
     namesake: Any = irreversible(refusals=())(pay_for_others)
-    shop.sagas.add(namesake)
     release(priced_payment(shop, 100)).invoke(GO, THREAD)
+    shop.sagas.add(namesake)
     changed = shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200)
     name_index._names.pop(shop.old)  # pyright: ignore[reportPrivateUsage]
     for tool in (namesake, changed):
@@ -364,7 +365,7 @@ def test_a_tool_node_with_fallbacks_holds_a_run_whose_tool_is_removed(shop: Shop
     assert shop.paid == ["fare"]
 
 
-def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_run(shop: Shop) -> None:
+def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_is_not_made(shop: Shop) -> None:
     of_application: Any = priced_payment(shop, 100)
     shop.sagas.add(of_application)
     of_node = shop.payment_tool(shop.old)
@@ -374,10 +375,10 @@ def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_ru
         interrupt("Anything else?")
 
     graph = shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver), on_interrupt="hold")
-    graph.invoke(GO, THREAD)
-    graph.invoke(Command(resume="No."), THREAD)
+    with pytest.raises(ToolDeclarationError, match="another tool named"):
+        graph.invoke(GO, THREAD)
 
-    assert shop.paid == ["fare"]
+    assert shop.paid == []
 
 
 @pytest.mark.parametrize("change", ["default", "name"])
@@ -432,8 +433,8 @@ def test_a_model_may_make_that_call_again_under_the_new_name(shop: Shop) -> None
     wait_for_payment(shop)
     agent = shop.second_release(asking_for(shop.new), asks(shop.new, what="fare"))
 
-    assert "__interrupt__" in agent.invoke(APPROVE, THREAD)
-    agent.invoke(APPROVE, THREAD)
+    assert "__interrupt__" in agent.invoke(answering(agent, APPROVE), THREAD)
+    agent.invoke(answering(agent, APPROVE), THREAD)
 
     assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
 

@@ -41,7 +41,7 @@ from countermand import (
 )
 from countermand.saga.history.runs import describe_workflow
 from countermand.testing.servers import until
-from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, answering, chain
 
 APPROVE = {"decisions": [{"type": "approve"}]}
 
@@ -99,7 +99,10 @@ async def test_a_repeat_has_the_form_that_its_caller_asks_for(sagas: Countermand
 
 
 def test_another_thread_does_not_get_the_earlier_turns(sagas: Countermand, desk: Desk) -> None:
-    agent, key = sagas.wrap(desk.agent("book:a", checkpointer=InMemorySaver())), uuid.uuid4().hex
+    agent, key = (
+        sagas.wrap(desk.agent("book:a", checkpointer=InMemorySaver()), principal=Principal(user="ada")),
+        uuid.uuid4().hex,
+    )
     agent.invoke({"messages": ["private"]}, keyed(thread_id="1"))
     first = agent.invoke(GO, keyed(key, thread_id="1"))
     assert agent.invoke(GO, keyed(key, thread_id="2"))["messages"] == first["messages"][4:]
@@ -270,14 +273,17 @@ def wire(wired: list[str]) -> Any:
 
 
 def test_a_repeat_of_an_interrupted_request_gets_its_question(sagas: Countermand, wire: Any, wired: list[str]) -> None:
-    agent = sagas.wrap(create_agent(Scripted(script=["wire:1", "wire:2"]), [wire], checkpointer=InMemorySaver()))
+    agent = sagas.wrap(
+        create_agent(Scripted(script=["wire:1", "wire:2"]), [wire], checkpointer=InMemorySaver()),
+        principal=Principal(user="ada"),
+    )
     config = keyed(thread_id="1")
     first = agent.invoke(GO, config)
     assert agent.invoke(GO, config) == first
     with pytest.raises(CountermandError, match="waits to be resumed"):
         agent.invoke(GO, keyed(config["configurable"]["idempotency_key"], thread_id="2"))
     agent.invoke(Command(resume=APPROVE), config)
-    last = agent.invoke(Command(resume=APPROVE), config)
+    last = agent.invoke(answering(agent, Command(resume=APPROVE)), config)
     assert (agent.invoke(GO, config), wired) == (last, ["1", "2"])
 
 

@@ -24,11 +24,12 @@ from langgraph.types import CachePolicy, Command, interrupt
 
 from countermand import Countermand, CountermandError, Policy, Principal, SagaRolledBack, ToolRefused, compensable
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, chain
 
 
 def _run(sagas: Countermand, graph: Any, *answers: object) -> None:
-    for given in (GO, *(Command(resume=answer) for answer in answers)):
+    for answer in (None, *answers):
+        given = GO if answer is None else answering(graph, Command(resume=answer))
         with sagas.transaction():
             sagas.wrap(graph).invoke(given, THREAD)
 

@@ -65,7 +65,7 @@ def test_a_booking_next_to_a_handoff_is_made_once(
 
     result = graph.invoke(GO, THREAD)
     while "__interrupt__" in result:
-        result = graph.invoke(APPROVE, THREAD)
+        result = graph.invoke(Command(resume={result["__interrupt__"][0].id: APPROVE.resume}), THREAD)
 
     assert desk.made == desk.booked == ["flight", "hotel"]
 

@@ -20,7 +20,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from countermand import AnswerConflict, Countermand, CountermandError, IdempotencyError, Policy, SagaRolledBack
-from tests.support.own_graphs import GO, THREAD, Desk, Obedient, asks, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, answering, asks, chain
 
 
 @pytest.fixture
@@ -94,10 +94,10 @@ def test_a_review_within_a_later_turn_holds(sagas: Countermand, desk: Desk, shap
     approve = {"decisions": [{"type": "approve"}]}
     chat.invoke(first("book:taxi"), THREAD)
     for answer in (approve, "book:flight book:room", approve):
-        chat.invoke(Command(resume=answer), THREAD)
+        chat.invoke(answering(chat, Command(resume=answer)), THREAD)
 
     with pytest.raises(SagaRolledBack):
-        chat.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+        chat.invoke(answering(chat, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
 
     assert desk.made == ["taxi", "flight"]
     assert desk.booked == ["taxi"]

@@ -29,7 +29,7 @@ from pydantic import BaseModel
 
 from countermand import Countermand, CountermandError, SagaRolledBack, irreversible, read_only
 from countermand.saga import CauseKind
-from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
+from tests.support.own_graphs import GO, THREAD, Desk, answering, asks, chain, says
 
 FLIGHT = asks("book", what="flight")
 HOTEL = asks("book", what="hotel")
@@ -314,9 +314,9 @@ def test_a_namesake_decides_nothing(sagas: Countermand, desk: Desk) -> None:
     for number, graph in enumerate((agent, chain(agent))):
         wrapped = sagas.wrap(graph.copy({"checkpointer": InMemorySaver()}))
         wrapped.invoke(GO, THREAD)
-        wrapped.invoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+        wrapped.invoke(answering(wrapped, Command(resume={"decisions": [{"type": "approve"}]})), THREAD)
         with pytest.raises(SagaRolledBack):
-            wrapped.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+            wrapped.invoke(answering(wrapped, Command(resume={"decisions": [{"type": "reject"}]})), THREAD)
         assert desk.cancelled[-1] == number
 
 

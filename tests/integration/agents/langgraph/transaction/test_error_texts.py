@@ -114,13 +114,14 @@ def refuse_booking() -> str:
 
 def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_TOKEN", "token-from-environment")
-    answers: list[ToolMessage] = []
+    graph = Desk().agent("book:seat", "refuse_booking:", tools=[refuse_booking])
 
-    with pytest.raises(SagaRolledBack) as rolled_back, sagas.transaction():
-        answers.append(refuse_booking.invoke({"type": "tool_call", "name": "refuse_booking", "args": {}, "id": "1"}))
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        sagas.wrap(graph).invoke(GO)
 
-    assert answers[0].text == f"invalid key {SECRET} or {SECRET}"
-    assert answers[0].text in str(rolled_back.value.report.cause)
+    answer, *_warning = rolled_back.value.state["messages"][4].text.splitlines()
+    assert answer == f"invalid key {SECRET} or {SECRET}"
+    assert answer in str(rolled_back.value.report.cause)
 
 
 def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Countermand) -> None:

@@ -122,7 +122,7 @@ def test_a_tool_that_may_return_text_is_rejected_before_any_effect(sagas, desk, 
 
 def test_the_rejection_names_all_such_tools(sagas, desk):
     @irreversible
-    def mail(what: str) -> str: ...
+    def mail() -> str: ...
 
     with pytest.raises(ToolDeclarationError, match="'mail', 'pay' may"):
         sagas.wrap(desk.agent(tools=[paying(str, []), mail]))
@@ -193,7 +193,7 @@ def together(*messages):
     return AIMessage("", tool_calls=[call for message in messages for call in message.tool_calls])
 
 
-def answering(desk, *messages):
+def with_answer(desk, *messages):
     return create_agent(
         says(*messages), [desk.book], response_format=ToolStrategy(Answer), checkpointer=InMemorySaver()
     )
@@ -202,7 +202,7 @@ def answering(desk, *messages):
 @pytest.mark.parametrize("rollback", ["on_refusal", "on_error"])
 @pytest.mark.parametrize("before", [[], [asks("book", what="flight")]])
 def test_a_response_that_comes_with_a_refused_call_fails_the_run(sagas, desk, rollback, before):
-    graph = answering(desk, *before, together(asks("book", what="car"), asks("Answer", is_booked=True)))
+    graph = with_answer(desk, *before, together(asks("book", what="car"), asks("Answer", is_booked=True)))
 
     with pytest.raises(SagaRolledBack, match="no cars left") as rolled_back:
         sagas.wrap(graph, rollback=rollback).invoke(GO, THREAD)
@@ -213,7 +213,7 @@ def test_a_response_that_comes_with_a_refused_call_fails_the_run(sagas, desk, ro
 
 
 def test_a_rollback_that_returns_has_no_response(sagas, desk):
-    graph = answering(desk, asks("book", what="flight"), asks("book", what="car"), asks("Answer", is_booked=True))
+    graph = with_answer(desk, asks("book", what="flight"), asks("book", what="car"), asks("Answer", is_booked=True))
 
     result = sagas.wrap(graph, on_rollback="return").invoke(GO, THREAD)
 
@@ -228,6 +228,6 @@ def test_a_rollback_that_returns_has_no_response(sagas, desk):
     ],
 )
 def test_a_response_stands_after_a_success_or_a_refusal_that_its_model_has_read(sagas, desk, messages, is_booked):
-    result = sagas.wrap(answering(desk, *messages)).invoke(GO, THREAD)
+    result = sagas.wrap(with_answer(desk, *messages)).invoke(GO, THREAD)
 
     assert result["structured_response"].is_booked == bool(desk.booked) == is_booked

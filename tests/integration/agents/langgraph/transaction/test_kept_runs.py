@@ -84,7 +84,7 @@ def test_a_failed_subagent_undoes_only_an_order(
 
     lead = desk.agent("book:plan", "delegate:", "book:report", tools=[delegate])
 
-    report = sagas.report(sagas.wrap(lead, rollback=rollback, on_rollback="return").invoke(GO))
+    report = sagas.report(sagas.wrap(lead, rollback=rollback, on_rollback="return", reads=["delegate"]).invoke(GO))
 
     assert (report and report.state, desk.booked) == (state, booked)
 

@@ -11,6 +11,7 @@ from langgraph.types import Command
 from temporalio.client import Client
 
 from countermand import (
+    AccessDenied,
     Countermand,
     Failed,
     KeepOpenMiddleware,
@@ -236,10 +237,10 @@ async def test_another_user_of_the_thread_can_not_commit(sagas: Countermand, des
     await trip.say("book:room")
     user = Principal(user="eve")
 
-    with pytest.raises(SagaRolledBack, match="another principal"):
+    with pytest.raises(AccessDenied, match="another principal"):
         async with sagas.transaction(principal=None if by_model else user):
             await trip.confirming("commit_transaction:").ainvoke(GO if by_model else None, THREAD)
-    assert desk.booked == []
+    assert desk.booked == ["room"]
 
 
 async def test_a_call_that_was_locking_beside_a_pending_one_is_made_later(sagas: Countermand) -> None:
