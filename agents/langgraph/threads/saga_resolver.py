@@ -149,7 +149,7 @@ class SagaResolver:
             # The application does not tell users apart here, as in its own job that resumes their runs.
             return
         principal = await self._deduplicator.principal(caller)
-        if self._owner not in {ANONYMOUS, principal}:
+        if self._owner not in (ANONYMOUS, principal):
             raise AccessDenied(f"the thread {thread.id!r} belongs to another principal: use a new thread_id")
         self._owner = principal
 

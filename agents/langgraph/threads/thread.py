@@ -232,6 +232,10 @@ class StartingCheckpoint:
         return replace(self, saga_ref=self.saga_ref.model_copy(update=changes))
 
 
+def _nothing(_update: object) -> None:
+    """Write None to a channel."""
+
+
 def _is_application_setting(name: str) -> bool:
     """Whether an entry of a config is the application's, and not one of LangChain, LangGraph or Countermand."""
     is_reserved = name in RunnableConfig.__annotations__ or name in {"checkpoint_id", "checkpoint_ns", "checkpoint_map"}
@@ -500,7 +504,7 @@ class GraphThread:
         kept = [] if has_reducer else await self.messages(caller)
         # An update as one of the graph's own nodes would run that node's conditional edges.
         graph = copy(self.graph)
-        cleared = {name: lambda _: None for name in clears if name in graph.channels}
+        cleared: dict[str, Any] = {name: _nothing for name in clears if name in graph.channels}
         writer = NodeBuilder().subscribe_only("messages").write_to("messages", **cleared).build()
         graph.nodes = {**graph.nodes, WRITER: writer}
 

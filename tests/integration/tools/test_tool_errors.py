@@ -22,7 +22,7 @@ def provider() -> Generator[Provider]:
 
 def group_tool(provider: Provider, **declared: Any) -> Any:
     @compensable(undo=lambda _: None, **declared)
-    def create_group(what: str) -> None:
+    def create_group(what: str) -> None:  # noqa: ARG001 - the model passes it
         try:
             with_boto3(provider.url)
         except Exception as error:

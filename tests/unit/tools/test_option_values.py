@@ -34,7 +34,7 @@ OPTIONS_THAT_TAKE = {
     "duration": "lands_within visible_within timeout",
     "text": "formerly locks provider summary version",
     "texts": "after formerly locks trusted_output",
-    "callback": "classify delete owns price probe read sets success undo undoable write",
+    "callback": "classify delete owns price probe read result sets success undo undoable write",
     "other function": "list_effects",
 }
 

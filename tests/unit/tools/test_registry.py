@@ -159,7 +159,7 @@ def test_an_added_tool_is_replaced_only_after_a_close(new_tool: NewTool) -> None
 
 
 def test_only_a_tool_that_others_would_not_find_warns_and_only_once(
-    run_module: RunModule, new_tool: NewTool, caplog: pytest.LogCaptureFixture
+    run_module: RunModule, caplog: pytest.LogCaptureFixture
 ) -> None:
     tool = run_module("reserve = new_tool()")["reserve"].declaration
     ToolRegistry(Toolset(tool)).record_call(tool)

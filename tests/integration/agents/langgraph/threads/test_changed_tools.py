@@ -323,6 +323,11 @@ def test_another_tool_with_the_old_parameters_does_not_let_a_changed_one_pass(sh
     assert shop.paid == ["fare 100"]
 
 
+def without_undo(tool: Any) -> Any:
+    """Only such a tool may share its name with the application's, since no other process has to find it."""
+    return irreversible(approval="never", refusals=())(tool.func)
+
+
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has_moved: bool) -> None:
     def release(tool: BaseTool) -> Any:
@@ -338,9 +343,9 @@ def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has
 
     pay_for_others.__name__ = shop.old
     namesake: Any = irreversible(refusals=())(pay_for_others)
-    release(priced_payment(shop, 100)).invoke(GO, THREAD)
     shop.sagas.add(namesake)
-    changed = shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200)
+    release(without_undo(priced_payment(shop, 100))).invoke(GO, THREAD)
+    changed = without_undo(shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200))
     name_index._names.pop(shop.old)  # pyright: ignore[reportPrivateUsage]
     for tool in (namesake, changed):
         name_index.record(cast("Any", tool).declaration)
@@ -365,18 +370,27 @@ def test_a_tool_node_with_fallbacks_holds_a_run_whose_tool_is_removed(shop: Shop
     assert shop.paid == ["fare"]
 
 
-def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_is_not_made(shop: Shop) -> None:
+def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_run(shop: Shop) -> None:
     of_application: Any = priced_payment(shop, 100)
     shop.sagas.add(of_application)
-    of_node = shop.payment_tool(shop.old)
+    of_node = without_undo(shop.payment_tool(shop.old))
 
     def pay_and_ask(_state: object) -> None:
         of_node.invoke({"what": "fare"})
         interrupt("Anything else?")
 
     graph = shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver), on_interrupt="hold")
-    with pytest.raises(ToolDeclarationError, match="another tool named"):
-        graph.invoke(GO, THREAD)
+    graph.invoke(GO, THREAD)
+    graph.invoke(Command(resume="No."), THREAD)
+
+    assert shop.paid == ["fare"]
+
+
+def test_a_call_that_the_applications_namesake_would_undo_is_not_made(shop: Shop) -> None:
+    shop.sagas.add(priced_payment(shop, 100))
+
+    with pytest.raises((ToolDeclarationError, SagaRolledBack), match="another tool named"), shop.sagas.transaction():
+        shop.payment_tool(shop.old).invoke({"what": "fare"})
 
     assert shop.paid == []
 

@@ -170,7 +170,7 @@ class DeclinedError(Exception):
 def test_a_hand_written_tool_node_gets_the_error_of_a_refusal(sagas, desk, rollback, error):
     @compensable(undo=lambda _: None, refusals=(DeclinedError, ToolException))
     def charge(what: str) -> None:
-        raise error("declined")
+        raise error(f"no money for the {what}")
 
     def charge_and_book(_state):
         with suppress(error):
