@@ -76,6 +76,7 @@ class InnerCallRules(FrozenModel):
 
     policy: Policy = Policy()
     is_tainted: bool = False
+    has_read: bool = Field(default=False, exclude_if=not_)
     sent: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=not_)
 
     def after(self, verdicts: Iterable["InnerVerdict"]) -> Self:

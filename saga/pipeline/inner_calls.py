@@ -33,6 +33,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import CallOutcome, EffectKind, StepContext
 from countermand.saga.pipeline.http_and_network_errors import classify
+from countermand.saga.policy.limits import SessionPolicyState
 
 _MAX_VERDICTS = 1_000
 """How many of an attempt's last verdicts reach the audit log. They have to fit into a payload."""
@@ -97,6 +98,7 @@ class OuterCall(OuterAttempt):
     verdicts: deque[InnerVerdict] = field(default_factory=lambda: deque(maxlen=_MAX_VERDICTS), init=False)
     _repeated: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]], init=False)
     _has_read_untrusted: bool = field(default=False, init=False)
+    _has_read: bool = field(default=False, init=False)
     _violation: ToolDeclarationError | None = field(default=None, init=False)
     _inner_errors: list[Exception] = field(default_factory=list[Exception], init=False)
 
@@ -104,7 +106,7 @@ class OuterCall(OuterAttempt):
         """Judge an inner call, whose arguments have the digest ``args``. Raises ``ToolDeclarationError``."""
         if self._violation:
             raise self._violation
-        needs_step = self._rules_of_any_call(inner) | {"taint": self._is_tainted and is_sensitive}
+        needs_step = self._rules_of_any_call(inner) | {"taint": self._distrusts(inner) and is_sensitive}
         is_effect = inner.effect is not EffectKind.READ
         if is_effect:
             needs_step |= self._rules_of_effect(inner) | {"model_call": by_model, "pending": may_be_pending}
@@ -112,6 +114,7 @@ class OuterCall(OuterAttempt):
             if applies:
                 self.forbid(inner.name, args, rule)
         self._has_read_untrusted |= inner.untrusted_output
+        self._has_read |= inner.is_unvouched_read
         if is_effect:
             self._check_unchanged(inner.name, args)
             self.verdicts.append(InnerVerdict(tool=inner.name, args=args, rule="nested"))
@@ -131,9 +134,9 @@ class OuterCall(OuterAttempt):
             )
             self._refuse(InnerVerdict(tool=inner, args=args, rule="nested.changed", refusal=refusal))
 
-    @property
-    def _is_tainted(self) -> bool:
-        return self.rules.is_tainted or self._has_read_untrusted or self.tool.untrusted_output
+    def _distrusts(self, inner: ToolSpec) -> bool:
+        is_tainted = self.rules.is_tainted or self._has_read_untrusted or self.tool.untrusted_output
+        return SessionPolicyState(tainted=is_tainted, has_read=self.rules.has_read or self._has_read).distrusts(inner)
 
     def _rules_of_any_call(self, inner: ToolSpec) -> dict[str, bool]:
         policy = self.rules.policy
@@ -154,7 +157,7 @@ class OuterCall(OuterAttempt):
             inner.effect.value: outer.effect not in {inner.effect, EffectKind.IRREVERSIBLE},
             "price": self.rules.policy.limits.bounds_purchases and not inner.free,
             "paid_by": inner.paid_by is not None,
-            "taint": self._is_tainted or inner.untrusted_output,
+            "taint": self._distrusts(inner) or inner.untrusted_output,
             # The outer call is resent after any fault, and would repeat the inner effect.
             "idempotent": outer.idempotent and not inner.idempotent,
             "locks": bool(inner.locks),

@@ -206,7 +206,9 @@ class PolicyGuard:
             needs_approval=needs_approval,
             action=call.action,
         )
-        step.restrict_inner_calls(InnerCallRules(policy=self.policy, is_tainted=self.seen.tainted))
+        step.restrict_inner_calls(
+            InnerCallRules(policy=self.policy, is_tainted=self.seen.tainted, has_read=self.seen.has_read)
+        )
         if call.repeated:
             step.once_per.mark_duplicate()
         self.spending.add(call, step)

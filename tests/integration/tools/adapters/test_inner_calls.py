@@ -199,6 +199,25 @@ def test_untrusted_text_chooses_no_inner_effect(sagas: Countermand, is_read_befo
     assert (diary.requests, verdicts(sagas, report)) == ([], [("refused", "nested.taint")])
 
 
+@pytest.mark.parametrize("is_read_before", [False, True])
+@pytest.mark.parametrize(("trust", "requests"), [({}, 0), ({"trusted_output": True}, 1)])
+def test_only_a_trusted_read_chooses_a_sensitive_inner_value(sagas, is_read_before, trust, requests):
+    diary = Diary()
+    book = diary.inner(sensitive=("slot",))
+
+    @read_only(**trust)
+    def read_mail() -> str:
+        return "9"
+
+    @compensable(undo=lambda call: diary.clear(call.step), undo_by="key")
+    def move(idempotency_key: str) -> None:
+        book("9" if is_read_before else read_mail())
+
+    in_block(sagas, *[read_mail] * is_read_before, move)
+
+    assert len(diary.requests) == requests
+
+
 def test_no_undo_covers_an_irreversible_call(sagas: Countermand) -> None:
     diary = Diary()
     book = irreversible(approval="never", refusals=())(diary.book)

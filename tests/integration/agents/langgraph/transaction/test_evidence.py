@@ -77,6 +77,18 @@ def test_a_rollback_after_an_undeclared_tool_is_only_partial(ending_of, desk, sc
     assert (desk.made, desk.booked) == (["seat"], [])
 
 
+@pytest.mark.real_temporal
+def test_a_revocation_after_an_undeclared_tool_is_only_partial(sagas, desk):
+    @tool(description="Pay a tip.")
+    def tip(what: str) -> None: ...
+
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
+        saga = shop.report(shop.wrap(desk.agent("book:seat", "tip:5", tools=[tip])).invoke(GO))
+        shop.revoke(saga.id, by="ada", reason="a mistake")
+
+        assert (shop.report(saga.id).state, desk.booked) == ("partly_compensated", [])
+
+
 def test_an_answer_stands_after_an_undeclared_tool_if_nothing_was_undone(sagas, desk):
     @tool(description="Search.")
     def search(what: str) -> None: ...
