@@ -113,7 +113,8 @@ class EffectOptions(ToolOptions, total=False):
         alternatives: The arguments in which a later call may differ from a refused one, and still replace it; by
             default none. With ``"any"``, a model that has read the refusal may change all of them.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
-        once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
+        once_per: The business action that must happen once: ``"{args.order_id}"``. An equal repeat gets the first
+            result, and any other is refused.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
         purchase: The argument that names what is bought, so that a delivery with ``paid_by`` costs nothing more.
         paid_by: The tool that must first pay for the same ``purchase``.
