@@ -45,10 +45,10 @@ from countermand.saga.model.toolset import bound
 AnyGraph: TypeAlias = Pregel[Any, Any, Any, Any]
 T = TypeVar("T")
 
-CACHE = "__pregel_cache"
 STRUCTURED_RESPONSE = "structured_response"
 """The field of an agent's state with its answer in the ``response_format``."""
 
+CACHE = "__pregel_cache"
 CHECKPOINTER = "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 

@@ -95,8 +95,8 @@ class PolicyGuard:
         self.approvals = ApprovalManager(saga.options.approver)
         self.spending = SpendingTracker(policy.limits, earlier.spent)
         self.verdicts: list[PolicyVerdict] = []
-        # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
         self._has_sensitive_arguments = any(tool.sensitive for tool in tools.values())
+        # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
         self._follows_values = any(tool.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
