@@ -54,7 +54,7 @@ PUBLIC = {
         temporal_skipping until writes_in
     """,
 }
-"""Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
+"""A published name goes only with an upgrade step in the changelog; see docs/compatibility.md."""
 
 UNEXPORTED = """
     ApprovalRequest CallOutcome CheckReport CompensableOptions Conversation DeclaredTool IrreversibleOptions
