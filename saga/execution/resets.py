@@ -1,7 +1,7 @@
 """Resets: an operator rewinds a workflow, and it continues as another run of the same id.
 
-A reset rewinds the saga's ledger, but not its effects. So the new run makes no call. Say the first run booked a hotel as
-step 2, and is reset to just after step 1:
+A reset rewinds the saga's ledger, but not its effects. So the new run makes no call. Say the first run booked a hotel
+as step 2, and is reset to just after step 1:
 
 - If the new run asks for the same hotel as step 2, it gets the recorded outcome, and may commit.
 - If it asks for another call, or for none, the saga is rolled back, with the booking.

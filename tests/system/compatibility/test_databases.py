@@ -93,7 +93,7 @@ async def test_a_claim_of_once_per_still_holds(travel: Deployment) -> None:
 async def test_a_repeated_request_has_no_second_effect(travel: Deployment) -> None:
     booked = AGENCY.keys_of("taxi")
 
-    result = await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("repeat", idempotency_key="webhook-1"))
+    result = await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("request", idempotency_key="webhook-1"))
 
     assert AGENCY.keys_of("taxi") == booked
     assert "reference of taxi" in [message.text for message in result["messages"]]

@@ -192,7 +192,7 @@ async def test_a_committed_saga_is_revoked_from_its_history(travel: Deployment, 
 
 
 async def test_committed_sagas_deduplicate_repeats_and_their_threads_continue(travel: Deployment) -> None:
-    await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("repeat", idempotency_key="webhook-1"))
+    await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("request", idempotency_key="webhook-1"))
     await travel.agent.ainvoke({"messages": ["refund:cruise refund:safari"]}, thread("another"))
     await travel.agent.ainvoke({"messages": ["book:same"]}, thread("earlier"))
 
