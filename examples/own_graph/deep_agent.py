@@ -26,7 +26,8 @@ agent = create_deep_agent(
     subagents=[{"name": "hotels", "description": "Books hotels.", "system_prompt": "Book.", "model": hotels}],
     checkpointer=InMemorySaver(),
 )
-agent = sagas.wrap(agent)
+# The tool "task" only starts the subagent, and has no effect of its own.
+agent = sagas.wrap(agent, reads=["task"])
 
 if __name__ == "__main__":
     try:

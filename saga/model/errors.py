@@ -378,6 +378,8 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
         message = report.cause.explanation if report.cause else "the saga was rolled back"
         if report.state is not SagaState.COMPENSATED:
             message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
+        if report.cause and report.cause.undeclared:
+            message += f". {report.cause.uncovered} List those that only read in wrap(reads=[...])."
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
         # Temporal puts the type in front of the text, and a traceback would show it twice.
         self.args = (message,)

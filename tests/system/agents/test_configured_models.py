@@ -90,6 +90,6 @@ async def test_files_reach_the_model_but_not_the_conversations_histories(
     for _, body in server.requests:
         assert all(b64encode(files[name]).decode() in body for name in ("scan.png", "bill.pdf"))
         assert ("note.txt" in body, "4242 4242" in body) == (True, False)
-    assert turn.ending == "no_effect"
+    assert not turn.saga.steps
     history = await temporal_local.get_workflow_handle(talk.chat.session).fetch_history()
     assert sum(event.ByteSize() for event in history.events) < 50_000

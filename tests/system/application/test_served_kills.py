@@ -103,7 +103,8 @@ async def test_every_order_that_would_have_committed_commits_after_a_kill(
 
     for (kind, point), order in orders.items():
         turn, case = turns[kind, point], f"{kind} at {point}: {turns[kind, point].text}"
-        expected = ("committed", ["flight", "hotel"]) if point in commits else ("compensated", list[str]())
+        undone = "partly_compensated" if point == "undeclared" else "compensated"
+        expected = ("committed", ["flight", "hotel"]) if point in commits else (undone, [])
         assert (turn.ending, order.files("booked")) == expected, case
         # Only a call that was in flight, and has a key, is made again.
         assert order.files("called") == ["flight", "hotel", *["hotel"] * point.endswith("-effect")], case

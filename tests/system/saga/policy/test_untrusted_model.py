@@ -46,8 +46,8 @@ async def test_an_invalid_call_is_refused_with_the_reason(
 ) -> None:
     result = await (await saga_env.start_turn("An order", model=script(answer, BYE))).result()
 
-    # A turn whose only effect was refused has failed.
-    asks_for_effect = answer.calls[0].tool in {"authorize_payment", "reserve_stock"}
+    # A turn whose only effect was refused has failed. A tool that does not exist may stand for an effect.
+    asks_for_effect = answer.calls[0].tool != "quote_order"
     assert complaint in refusals(result)[0]
     assert result.saga.state is (SagaState.COMPENSATED if asks_for_effect else SagaState.COMMITTED)
     assert await saga_env.world.ledger() == []

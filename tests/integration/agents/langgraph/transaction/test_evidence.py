@@ -77,6 +77,14 @@ def test_a_rollback_after_an_undeclared_tool_is_only_partial(ending_of, desk, sc
     assert (desk.made, desk.booked) == (["seat"], [])
 
 
+def test_the_error_of_a_partial_rollback_names_the_undeclared_tools(sagas, desk):
+    @tool(description="Pay a tip.")
+    def tip(what: str) -> None: ...
+
+    with pytest.raises(SagaRolledBack, match=r"remains: tip\. List those that only read in wrap\(reads="):
+        sagas.wrap(desk.agent("tip:5", "book:seat", "book:car", tools=[tip])).invoke(GO)
+
+
 @pytest.mark.real_temporal
 def test_a_revocation_after_an_undeclared_tool_is_only_partial(sagas, desk):
     @tool(description="Pay a tip.")
