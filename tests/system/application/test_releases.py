@@ -163,14 +163,14 @@ async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(
     async with new.running("finish") as outcomes:
         for name in ("open", "approval"):
             assert outcomes[name].startswith("IncompatibleRelease: the run has called book_flight, whose parameters")
-        assert outcomes["committed"].startswith("needs_attention")
-        assert "flight_number" in outcomes["committed"]
+        assert outcomes["committed"].startswith("NotRevocable: nothing of")
+        assert "a preview shows why" in outcomes["committed"]
 
-        async def both_need_attention() -> bool:
+        async def one_needs_attention() -> bool:
             listed = await new.commands.run("saga", "list", "--state", "needs_attention", "--json")
-            return len(json.loads(listed.out)) == 2
+            return len(json.loads(listed.out)) == 1
 
-        await until(both_need_attention)
+        await until(one_needs_attention)
     assert new.booked == UNDER_WAY | {"committed flight", "compensating flight"}
 
     async with old.running("finish") as outcomes:
