@@ -186,8 +186,10 @@ class ToolRegistry:
 
 def _check_stands_in_for(registered: ToolSpec, tool: ToolSpec) -> None:
     """Raise ``ToolDeclarationError`` unless a registered tool would do for a call exactly what its own tool does."""
-    shares_callbacks = not tool.outbox and registered.site.functions[1:] == tool.site.functions[1:]
-    if not shares_callbacks and not _is_copy(registered, tool):
+    # Another process runs only the callbacks, unless it has to make a queued call.
+    first = 0 if tool.outbox else 1
+    shares_code = registered.site.functions[first:] == tool.site.functions[first:]
+    if not shares_code and not _is_copy(registered, tool):
         raise ToolDeclarationError(
             f"the application has another tool named {tool.name!r}, which would undo this call after a crash, perhaps "
             "with another account: declare the tool once and let its undo read call.principal, or rename one"

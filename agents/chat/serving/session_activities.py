@@ -97,7 +97,8 @@ class SessionActivities:
 
             handle = activity.client().get_workflow_handle_for(GraphTurn.run, saga.id)
             await handle.signal(GraphTurn.first_run_returned, output)
-            if output.waits or turn.graph.keep_open:
+            # The run may have absorbed the cancel of a worker that exits, which would then wait here forever.
+            if output.waits or turn.graph.keep_open or activity.is_cancelled():
                 return None
             return await transcript.add_answer(await handle.result(), has_saga=True)
 

@@ -102,6 +102,7 @@ def test_an_update_is_read_and_restored_in_the_open_transaction(sagas: Counterma
     set_amount = restorable(
         read=lambda call: {"amount": shop.orders[call.args["item"]]},
         write=lambda call: shop.set_amount(call.args["item"], call.value["amount"]),
+        sets=lambda call: {"amount": call.args["amount"]},
         locks="order:{args.item}",
         refusals=(),
     )(shop.set_amount)

@@ -167,7 +167,7 @@ class Tools:
             self._store.patch(ObjectKey(namespace, kind, name), {"labels": labels})
 
         label.__name__ = f"label_{kind}"
-        return restorable(**RAISES | self._access(kind, only="labels"))(label)
+        return restorable(**self._access(kind, only="labels"), sets=lambda call: {"labels": call.args["labels"]})(label)
 
     def _delete(self, kind: str) -> SagaTool:
         def delete(name: str, namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -178,7 +178,7 @@ class Tools:
         return restorable(**RAISES | self._access(kind), sets=lambda _: None)(delete)
 
     def _scale(self) -> SagaTool:
-        @restorable(**self._access("deployments"))
+        @restorable(**self._access("deployments"), sets=lambda call: {"replicas": call.args["replicas"]})
         def scale(name: str, replicas: int, namespace: Annotated[str, InjectedToolArg]) -> None:
             """Scale a deployment."""
             self._store.patch(ObjectKey(namespace, "deployments", name), {"replicas": replicas})
@@ -208,6 +208,7 @@ class Tools:
         @restorable(
             read=lambda call: read(call.principal),
             write=lambda call: write(call.principal, call.value),
+            sets=lambda call: dict.fromkeys(read(call.principal), call.args["replicas"]),
             locks="deployments:{principal.tenant}",
         )
         def scale_all(replicas: int, namespace: Annotated[str, InjectedToolArg]) -> None:

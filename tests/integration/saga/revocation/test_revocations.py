@@ -221,7 +221,12 @@ def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path, mon
             all_are_writing.wait()
         labels[call.args["number"]] = call.value
 
-    @restorable(read=lambda call: dict(labels[call.args["number"]]), write=write, locks="number:{args.number}")
+    @restorable(
+        read=lambda call: dict(labels[call.args["number"]]),
+        write=write,
+        sets=lambda call: {"label": call.args["label"]},
+        locks="number:{args.number}",
+    )
     def relabel(number: int, label: str) -> None:
         """Label an issue."""
         labels[number] = {"label": label}
@@ -266,8 +271,8 @@ def test_objects_of_two_kinds_with_one_lock_are_not_confused(team: Team) -> None
     edit_note = restorable(
         read=lambda call: only(notes.get(call.args["number"]), "title"),
         write=lambda call: notes.update(call.args["number"], call.value),
+        sets=lambda call: {"title": call.args["title"]},
         locks=team.edit.declaration.locks,
-        refusals=(ToolRefused,),
     )
 
     @edit_note
@@ -522,6 +527,7 @@ def test_checkouts_of_different_carts_are_revoked_in_parallel_if_their_locks_say
     @restorable(
         read=lambda call: carts[call.args["cart"]].copy(),
         write=lambda call: carts[call.args["cart"]].update(call.value),
+        sets=lambda _: {"mugs": 1},
         locks="cart:{args.cart}",
     )
     def add_mug(cart: str) -> None:
