@@ -373,6 +373,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         check=step.undo.recheck,
         before_resend=step.forward.outcome is None,
         is_forced=step.undo.is_forced,
+        must_show=step.must_show,
         lands_within=lands_within if step.tool.undo_needs_locks else timedelta(),
     )
 

@@ -101,6 +101,7 @@ class SagaStep:
             forward=ForwardCallState(
                 outcome=recorded.outcome,
                 result=recorded.result,
+                succeeded_at=recorded.ended,
                 snapshot=recorded.snapshot,
                 has_unanswered_attempt=recorded.stray_attempt,
                 has_lost_attempt=recorded.lost_attempt,
@@ -130,6 +131,7 @@ class SagaStep:
             # A call that has no outcome yet may have its effect at any time.
             outcome=self.forward.outcome or CallOutcome.UNKNOWN,
             result=self.forward.result,
+            ended=self.forward.succeeded_at,
             snapshot=self.forward.snapshot,
             vouched_by=self.undo.vouched_by,
             conflict=self.undo.conflict,
@@ -233,6 +235,12 @@ class SagaStep:
             return self.tool.visible_within
         still_running = self.tool.timeout if self.forward.has_lost_attempt else timedelta()
         return still_running + self.tool.late_window(self.call)
+
+    @property
+    def must_show(self) -> bool:
+        """True if the call has succeeded so long ago that its provider can no longer hide the effect."""
+        since = self.forward.succeeded_at
+        return since is not None and workflow.now() - since >= self.tool.visible_within
 
     @property
     def awaits_recheck(self) -> bool:

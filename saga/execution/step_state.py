@@ -179,6 +179,7 @@ class ForwardCallState:
     Attributes:
         activity: The latest activity of the call; None if none was scheduled.
         outcome: None while the call runs or is pending at its provider.
+        succeeded_at: When the saga learned that the call has succeeded, if that is known.
         snapshot: What the saga read of the object that the call changes.
         completed_by: Who reported the outcome, for the audit log.
         has_unanswered_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
@@ -194,6 +195,7 @@ class ForwardCallState:
     activity: "asyncio.Task[StepOutput] | None" = field(default=None, repr=False)
     outcome: CallOutcome | None = None
     result: JsonObject | None = None
+    succeeded_at: datetime | None = None
     failure: RollbackCause | None = None
     snapshot: ObjectSnapshot | None = None
     completed_by: str = "executor"
@@ -294,6 +296,7 @@ class ForwardCallState:
         """Record that the call took effect, and that its caller can continue with this result."""
         self.outcome = CallOutcome.DONE
         self.result = result
+        self.succeeded_at = workflow.now()
         self.failure = None
 
     def fail(self, outcome: CallOutcome, failure: RollbackCause, *, not_called: bool) -> None:

@@ -231,7 +231,14 @@ async def _undo_and_verify(
     else:
         undo = partial(compensate, call, args, recorded_result(tool, loaded.result))
     return await verified_undo(
-        tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
+        tool,
+        undo,
+        call,
+        args,
+        answered=answered,
+        last_recheck=step.is_last_recheck,
+        is_recheck=is_recheck,
+        must_show=step.must_show,
     )
 
 

@@ -9,7 +9,7 @@ it yet: the delete gets a 404, and the probe finds nothing either. So each undo 
 
 An undo that has answered runs again if a key or an id names the effect (``ToolSpec.undo_names_effect``). Any other undo
 is rechecked by its probe alone. If no probe can tell, it is believed that it has removed the effect, but not that there
-was none: an undo that has found nothing runs once more, when the provider must show the call.
+was none, unless the provider must show the call by then. Such an undo runs once more, when that time has come.
 
 A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
 
@@ -83,6 +83,7 @@ async def verified_undo(
     answered: bool,
     last_recheck: bool,
     is_recheck: bool = False,
+    must_show: bool = False,
 ) -> UndoOutput:
     """Run an undo, and ask the tool's probe whether the effect is gone.
 
@@ -94,13 +95,14 @@ async def verified_undo(
         answered: Whether the call has returned, and so is known to have had its effect.
         last_recheck: Whether the time has passed in which an effect can be hidden.
         is_recheck: Whether the undo has succeeded before, and now looks for a late or hidden effect.
+        must_show: As in ``UndoInput``.
 
     Raises:
         ToolUnavailable: The probe still finds the effect.
         ToolRefused: Likewise, and the undo must not be repeated.
     """
     if answered and not tool.undo_names_effect:
-        return await _undo_once(tool, undo, call, args)
+        return await _undo_once(tool, undo, call, args, must_show=must_show)
 
     # Whether the undo could miss an effect that its provider does not show yet. Without a result or a key it can't:
     # ``undo_without_result`` then runs the undo only for an effect that the probe finds, or that a reference names.
@@ -149,12 +151,12 @@ async def verified_undo(
 
 
 async def _undo_once(
-    tool: ToolSpec, undo: Callable[[], Awaitable[UndoResult]], call: StepContext, args: BaseModel
+    tool: ToolSpec, undo: Callable[[], Awaitable[UndoResult]], call: StepContext, args: BaseModel, *, must_show: bool
 ) -> UndoOutput:
     """Run an undo that could hit a later, equal effect. Once it has answered, no error may have it retried."""
     if tool.probe is None or tool.probe_by == "quantity":
         undone = await undo()
-        may_be_hidden = not undone.effective and bool(tool.visible_within)
+        may_be_hidden = not undone.effective and not must_show
         return _with_evidence(undone, "doubtful" if may_be_hidden else "returned")
 
     probing_seconds = tool.undo_timeout.total_seconds() / 4

@@ -176,7 +176,8 @@ class UndoInput(FrozenModel):
     Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. In a history,
     ``before_resend`` tells the undo of a partial effect from a rollback's, which may have the same key. With
     ``is_forced``, an operator has overruled the tool's ``undoable``. For an undo that needs its locks, ``lands_within``
-    tells the reader of a history for how long an unanswered attempt may still run and land.
+    tells the reader of a history for how long an unanswered attempt may still run and land. With ``must_show``, the
+    call is older than its tool's ``visible_within``.
     """
 
     tool: str
@@ -188,6 +189,7 @@ class UndoInput(FrozenModel):
     check: UndoRecheck | None = Field(default=None, exclude_if=lambda check: check is None)
     before_resend: bool = Field(default=False, exclude_if=not_)
     is_forced: bool = Field(default=False, exclude_if=not_)
+    must_show: bool = Field(default=False, exclude_if=not_)
     lands_within: timedelta = Field(default=timedelta(), exclude_if=not_)
 
     @property

@@ -300,10 +300,10 @@ _KEYWORDS = [
     ),
     of_effect(
         "alternatives",
-        [],
+        "any",
         "tool:refused, tool:b",
-        leaves(),
-        no_subject=OWN_REFUSALS | {"block": "plain code has no alternatives by default"},
+        leaves("b"),
+        no_subject=OWN_REFUSALS | {"block": "only a model reads a refusal"},
     ),
     of_irreversible("irreversible.outbox", True, "tool:a, hold:b", calls("b", "a")),
     of_effect(
@@ -360,7 +360,6 @@ _DECORATORS = [
         provider.result,
         "tool:lost",
         lambda trial: trial.account.probes > 0 and not trial.error,
-        given={"restorable.sets": lambda call: {"what": call.args["what"]}},
     ),
     of_restorable("restorable.version", "etag", "tool:a, hold:refused", lambda trial: trial.account.versions == ["1"]),
 ]

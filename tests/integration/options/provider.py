@@ -94,8 +94,11 @@ class Account:
 
     def _apply(self, what: str) -> None:
         self.effects.add(what)
-        changes = {"annotate": {"note": "new"}, "both": {"what": what, "note": "new"}}.get(what, {"what": what})
-        self.row = None if what == "delete" else (self.row or {}) | changes
+        self.row = None if what == "delete" else (self.row or {}) | _changes_for(what)
+
+
+def _changes_for(what: str) -> dict[str, str]:
+    return {"annotate": {"note": "new"}, "both": {"what": what, "note": "new"}}.get(what, {"what": what})
 
 
 accounts: dict[str, Account] = {}
@@ -135,6 +138,10 @@ def price(_call: Call) -> Money:
 
 def read(call: Call) -> dict[str, str] | None:
     return _account_of(call).row
+
+
+def sets(call: Call) -> dict[str, str]:
+    return _changes_for(call.args["what"])
 
 
 def result(call: Call) -> Receipt:

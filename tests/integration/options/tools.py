@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from langchain_core.tools import StructuredTool, tool
 
-from countermand import FrozenModel, compensable, irreversible, read_only, restorable
+from countermand import FrozenModel, ToolRefused, compensable, irreversible, read_only, restorable
 from tests.integration.options import provider
 from tests.integration.options.provider import Receipt, accounts
 
@@ -20,7 +20,7 @@ DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, rest
 
 _REQUIRED: dict[str, dict[str, object]] = {
     "compensable": {"undo": provider.undo},
-    "restorable": {"read": provider.read, "write": provider.write, "locks": "{args.account}"},
+    "restorable": {"read": provider.read, "write": provider.write, "sets": provider.sets, "locks": "{args.account}"},
     "irreversible": {"approval": "never"},
     "read_only": {},
 }
@@ -73,6 +73,9 @@ def undecorated(name: str, form: str, *, takes_key: bool = False) -> Any:
 def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:
     """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``restorable.read``."""
     keywords = _REQUIRED[kind] | section(options, "") | section(options, kind)
+    if form == "json_schema" and kind != "read_only":
+        # Nothing says that such a tool returns no text.
+        keywords.setdefault("refusals", [ToolRefused])
     takes_key = keywords.get("undo_by") in {"key", "fenced_key"} or "probe_by" in keywords
     return DECORATORS[kind](**keywords)(undecorated(name, form, takes_key=takes_key))
 
