@@ -245,6 +245,7 @@ class ForwardCallState:
             return
         if output.failure is None:
             self.outcome = CallOutcome.DONE
+            self.succeeded_at = workflow.now()
             return
         # The refusal of a retry says nothing about an earlier attempt that got no response.
         self.outcome = CallOutcome.UNKNOWN if self.has_unanswered_attempt else output.failure.outcome

@@ -223,7 +223,8 @@ _GUARANTEES = [
         "id",
         "tool:a, hold:refused",
         is_undone_twice,
-        given={"compensable.undo": provider.undo_too_early} | PROMPT,
+        # An undo by values is not repeated once the call must be visible.
+        given={"compensable.undo": provider.undo_too_early, "visible_within": timedelta(milliseconds=1)},
     ),
 ]
 

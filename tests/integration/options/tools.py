@@ -93,6 +93,6 @@ def other_tools() -> list[Any]:
         ),
         declare("spend", "function", "compensable", {"ids": {"what": "voucher"}}),
         declare("remit", "function", "compensable", {"sensitive": ("what",)}),
-        declare("catalog", "function", "read_only", {}),
+        declare("catalog", "function", "read_only", {"trusted_output": True}),
         declare("inbox", "function", "read_only", {"trusted_output": False}),
     ]

@@ -407,18 +407,18 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
     attempts: list[StepContext] = []
 
     @compensable(undo=lambda _: None, probe=lambda _: None, lands_within=WINDOW, visible_within=WINDOW, refusals=())
-    def open_ticket(what: str, call: StepContext) -> str:
+    def file_ticket(what: str, call: StepContext) -> str:
         """Open a ticket."""
         attempts.append(call)
         if call.attempt == 1:
             raise TimeoutError
         return what
 
-    sagas.add(open_ticket)
-    report = (await sagas.wrap(agent_with(open_ticket, "printer")).ainvoke(GO)).report
+    sagas.add(file_ticket)
+    report = (await sagas.wrap(agent_with(file_ticket, "printer")).ainvoke(GO)).report
     # This is what a worker does whose attempt returns after Temporal has given it up.
     await report_late(
-        await sagas.client(), LateResult(tool="open_ticket", call=attempts[0], result={"value": "second"})
+        await sagas.client(), LateResult(tool="file_ticket", call=attempts[0], result={"value": "second"})
     )
 
     async def needs_attention() -> bool:
@@ -426,7 +426,7 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
 
     assert report.state is SagaState.COMMITTED
     await until(needs_attention)
-    assert [(each.step_no, each.tool) for each in (await current(sagas, report)).residuals] == [(2, "open_ticket")]
+    assert [(each.step_no, each.tool) for each in (await current(sagas, report)).residuals] == [(2, "file_ticket")]
 
 
 async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:

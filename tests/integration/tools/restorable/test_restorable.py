@@ -457,6 +457,7 @@ def test_a_new_object_is_deleted_if_it_is_untouched(sagas: Countermand, tracker:
     assert (report.state, [*tracker.issues]) == ("compensated", [1, 2])
 
 
+@pytest.mark.real_temporal
 def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) -> None:
     """SQLite gives a new row the id of the last one, if that was deleted."""
     rows: dict[int, str] = {}
