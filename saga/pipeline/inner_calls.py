@@ -33,7 +33,6 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import CallOutcome, EffectKind, StepContext
 from countermand.saga.pipeline.http_and_network_errors import classify
-from countermand.saga.policy.limits import SessionPolicyState
 
 _MAX_VERDICTS = 1_000
 """How many of an attempt's last verdicts reach the audit log. They have to fit into a payload."""
@@ -136,7 +135,7 @@ class OuterCall(OuterAttempt):
 
     def _distrusts(self, inner: ToolSpec) -> bool:
         is_tainted = self.rules.is_tainted or self._has_read_untrusted or self.tool.untrusted_output
-        return SessionPolicyState(tainted=is_tainted, has_read=self.rules.has_read or self._has_read).distrusts(inner)
+        return is_tainted or (bool(inner.sensitive) and (self.rules.has_read or self._has_read))
 
     def _rules_of_any_call(self, inner: ToolSpec) -> dict[str, bool]:
         policy = self.rules.policy
