@@ -398,7 +398,7 @@ def test_a_rollback_names_a_plain_function_that_a_node_has_called(sagas: Counter
     graph = with_plain_functions(desk, notes, "get_notes:a", "write_note:a", "book:seat", "!")
     agent = sagas.wrap(graph, reads=["get_*"])
 
-    with pytest.raises(LookupError, match="the model is down"):
+    with pytest.raises(SagaRolledBack, match="the model is down"):
         agent.invoke(GO, THREAD)
 
     report = sagas.report(agent, THREAD)
@@ -412,7 +412,7 @@ def test_a_rollback_names_a_plain_function_whose_node_has_failed(sagas: Counterm
     notes: list[str] = []
     agent = sagas.wrap(with_plain_functions(desk, notes, "book:seat", "write_and_fail:a"))
 
-    with pytest.raises(OSError, match="the disk is full"):
+    with pytest.raises(SagaRolledBack, match="the disk is full"):
         agent.invoke(GO, THREAD)
 
     report = sagas.report(agent, THREAD)
