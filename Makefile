@@ -108,8 +108,10 @@ contracts: $(DEV) ## check which packages may import which, and that the depende
 	$(BIN)/lint-imports
 	$(BIN)/deptry .
 
-test-integration: $(DEV) ## the gate's other integration tests
-	$(BIN)/python $(TEST) -m "not smoke and not nightly" tests/integration
+INTEGRATION ?= tests/integration
+
+test-integration: $(DEV) ## the other integration tests, without the expensive ones; or those of the folders in INTEGRATION
+	$(BIN)/python $(TEST) -m "not smoke and not nightly" $(INTEGRATION)
 
 # Not pytest-cov: it starts after our fixtures have imported most modules.
 coverage: $(DEV) ## the branch coverage of saga, agents, tools and cache in the unit and integration tests
