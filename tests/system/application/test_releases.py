@@ -171,7 +171,7 @@ async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(
             return len(json.loads(listed.out)) == 1
 
         await until(one_needs_attention)
-    assert new.booked == UNDER_WAY | {"committed flight", "compensating flight"}
+    assert new.booked == UNDER_WAY | {"committed flight", "committed hotel", "compensating flight"}
 
     async with old.running("finish") as outcomes:
         assert (outcomes["open"], outcomes["approval"]) == ("committed", "committed")
