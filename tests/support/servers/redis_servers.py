@@ -1,9 +1,10 @@
 """Real Redis and Valkey processes that tests can suspend, kill and restart."""
 
+import atexit
 import signal
-import socket
 import subprocess
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import Self
@@ -11,7 +12,9 @@ from typing import Self
 import pytest
 
 from countermand.cache.connection import ConnectionOptions
+from countermand.runtime.embedded.endpoints import EmbeddedServerError
 from countermand.runtime.embedded.programs import find_valkey
+from countermand.runtime.embedded.servers import ServerPorts
 from countermand.testing.servers import servers_group
 from tests.support.programs import REDIS
 
@@ -32,22 +35,28 @@ def redis_program() -> str:
     return str(REDIS.require())
 
 
+_reservations = ExitStack()
+atexit.register(_reservations.close)
+
+
+def free_ports() -> ServerPorts:
+    """Ports that stay reserved until this process ends.
+
+    A port that was only found to be free can be given to any connection before its server starts, or restarts.
+    """
+    return _reservations.enter_context(ServerPorts().reserved())
+
+
 def free_port() -> int:
-    with socket.socket() as finder:
-        finder.bind((HOST, 0))
-        port: int = finder.getsockname()[1]
-        return port
+    return free_ports().redis
 
 
 def free_cluster_port() -> int:
     """A free port whose cluster bus port, 10,000 above it, is also free."""
     while True:
         port = free_port()
-        with socket.socket() as nodes:
-            try:
-                nodes.bind((HOST, port + 10_000))
-            except (OSError, OverflowError):
-                continue
+        with suppress(EmbeddedServerError, ValueError):
+            _reservations.enter_context(ServerPorts(redis=port + 10_000).reserved())
             return port
 
 

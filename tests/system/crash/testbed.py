@@ -24,6 +24,7 @@ from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.other_demo import install_demo
 from tests.support.plans_worker import serve_plans
+from tests.support.servers.redis_servers import free_ports
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
 from tests.system.crash import held_model
@@ -93,7 +94,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     settings = Settings(state_folder=folder, namespace="crash", task_queue="crash")
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)
-    ports = servers.ServerPorts().with_free_ports()
+    ports = free_ports()
     direct = servers.endpoints_of(settings, ports)
     temporal = servers.temporal(settings, ports, folder)
     world, valkey = servers.world(ports, folder), servers.valkey(ports, folder)
