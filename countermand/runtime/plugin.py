@@ -63,6 +63,7 @@ from countermand.saga.revocation.job import (
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.saga.workflows.application_saga import ApplicationSaga
+from countermand.saga.workflows.lease import hold_lease
 from countermand.saga.workflows.retries import find_earlier_saga
 from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
@@ -194,6 +195,7 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 find_earlier_saga,
                 ActionFinder(self.pipeline).find,
+                hold_lease,
                 request_locks,
                 release_locks,
                 hold_late_result,

@@ -136,8 +136,6 @@ class SagaClient:
         # The calls that wait for their replies, each with the event that is set when it no longer does.
         self._calls: dict[AttemptReceiver, asyncio.Event] = {}
         self._paused = False
-        # How many calls are waiting, in ``still_awaits``, for a provider to finish their steps.
-        self._pending_steps = 0
         # Waits for the admission permit of the request that starts the saga.
         self._admitting: asyncio.Task[AdmissionPermit] | None = None
 
@@ -276,15 +274,10 @@ class SagaClient:
         return any(approval.id == approval_id for approval in report.approvals)
 
     async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
-        """Wait up to ``after`` seconds, and return whether the step is still pending and unchanged."""
-        self._pending_steps += 1
-        try:
-            # The lease starts to run again when the step ends, and we have to notice that in time to renew it.
-            await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
-            report = await self.status()
-            return pending in report.pending
-        finally:
-            self._pending_steps -= 1
+        """Wait for ``after`` seconds, and return whether the step is still pending and unchanged."""
+        await asyncio.sleep(after)
+        report = await self.status()
+        return pending in report.pending
 
     async def status(self) -> SagaReport:
         """The saga's current report."""
@@ -518,9 +511,6 @@ class SagaClient:
             await asyncio.sleep(self.start.lease.total_seconds() / 3)
             # Before the first request, there is no saga to renew.
             if self._workflow is None or self._has_lost_reader():
-                continue
-            if self._pending_steps:
-                # No lease runs out while a step is pending, and days of renewals would fill the history.
                 continue
             with suppress(RPCError):
                 await self._workflow.renew()

@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from temporalio.client import (
+    AsyncActivityCancelledError,
     Client,
     WithStartWorkflowOperation,
     WorkflowHandle,
@@ -24,10 +25,12 @@ from temporalio.client import (
 )
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError
 
 from countermand.saga.history.temporal_queries import if_found, initial_state
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.workflows.application_saga import HAS_ENDED, ApplicationSaga
+from countermand.saga.workflows.lease import LEASE_ACTIVITY
 from countermand.saga.workflows.messages import (
     ApplicationSagaInput,
     CallRequest,
@@ -80,9 +83,6 @@ class SagaWorkflowHandle:
         # graph. That saga is running already.
         self._started = bool(start.client)
         self._admit = admit
-        self._accepted_calls = 0
-        self._between_calls = asyncio.Event()
-        self._between_calls.set()
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
@@ -140,10 +140,13 @@ class SagaWorkflowHandle:
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:
-        """Renew the lease once no call is under way. The lease does not run during a call."""
-        # The renewal is not dropped, because an outage may have delayed the reply of a call that has long ended.
-        await self._between_calls.wait()
-        await if_found(self.handle.signal(ApplicationSaga.renew))
+        """Renew the lease by a heartbeat, which adds nothing to the history; or by a signal if that is not taken."""
+        lease = self._client.get_async_activity_handle(workflow_id=self.id, run_id=None, activity_id=LEASE_ACTIVITY)
+        try:
+            await lease.heartbeat()
+        except (RPCError, AsyncActivityCancelledError):
+            # The activity has not started yet, or has timed out in an outage. The signal makes the saga start one.
+            await if_found(self.handle.signal(ApplicationSaga.renew))
 
     def _from_this_client(self, request: RequestT) -> RequestT:
         return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
@@ -153,15 +156,7 @@ class SagaWorkflowHandle:
         async with self._admit():
             accepted = await self._start_update(request)
         self._started = True
-
-        self._accepted_calls += 1
-        self._between_calls.clear()
-        try:
-            return await accepted.result()
-        finally:
-            self._accepted_calls -= 1
-            if not self._accepted_calls:
-                self._between_calls.set()
+        return await accepted.result()
 
     async def _start_update(self, request: CallRequest) -> WorkflowUpdateHandle[SagaReply]:
         """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""

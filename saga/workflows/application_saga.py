@@ -227,7 +227,7 @@ class ApplicationSaga:
     @workflow.signal(name="countermand.renew")
     def renew(self) -> None:
         """Renew the lease. Calls, pauses and resumes renew it too."""
-        self._lease.renew()
+        self._lease.renew_by_heartbeats()
 
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: PauseRequest) -> None:

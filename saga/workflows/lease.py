@@ -3,6 +3,10 @@
 Say the lease is 30 s. A client renews it every 10 s, and with each call. If its process dies, the saga is rolled
 back 30 s after the last renewal. A run that waits for a person pauses the saga instead, and names a longer time.
 
+A signal adds events to the saga's history, and a heartbeat of an activity adds none. So the first renewal, a signal,
+makes the saga start the activity ``lease``, which its worker leaves open. The client then renews by sending that
+activity's heartbeats, and the saga sets no timer until Temporal reports that they have stopped.
+
 No client can renew while Temporal is down. So the lease's last 15 s, its grace period, begin only when the saga sees
 that a renewal is missing::
 
@@ -14,11 +18,14 @@ One client holds the lease at a time: the one that has started the saga, or has 
 from any other client, so two runs never mix their calls.
 """
 
+import asyncio
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
-from temporalio import workflow
+from temporalio import activity, workflow
+from temporalio.common import RetryPolicy
+from temporalio.exceptions import ActivityError
 
 from countermand.saga.model.default_timeouts import grace_period
 from countermand.saga.model.ids import CLIENT_OVERDUE
@@ -26,6 +33,20 @@ from countermand.saga.model.workflow_helpers import wait_until
 
 TAKEOVER_AFTER = 0.5
 """The share of a lease after which a silent client has missed a renewal, and others no longer wait for it."""
+
+LEASE_ACTIVITY = "lease"
+"""The id of the activity whose heartbeats renew the lease."""
+
+_WAITS_WITHOUT_EVENTS = "a lease waits without events"
+
+# Temporal requires a limit on every activity.
+_NO_LIMIT = timedelta(days=3650)
+
+
+@activity.defn(name="countermand.hold_lease")
+async def hold_lease() -> None:
+    """Leave the activity open without occupying a worker. The saga's client sends its heartbeats."""
+    activity.raise_complete_async()
 
 
 class ClientLease:
@@ -46,6 +67,7 @@ class ClientLease:
         self._usual_duration = duration
         self._renewed = workflow.now()
         self._requests = 0
+        self._heartbeats: asyncio.Task[None] | None = None
 
     @property
     def is_serving(self) -> bool:
@@ -57,7 +79,12 @@ class ClientLease:
         """Whether the holder is still active: it has neither paused the saga nor missed a renewal."""
         if self.is_paused:
             return False
-        return self.is_serving or workflow.now() < self._renewed + TAKEOVER_AFTER * self._usual_duration
+        return self._is_clock_stopped or workflow.now() < self._renewed + TAKEOVER_AFTER * self._usual_duration
+
+    @property
+    def _is_clock_stopped(self) -> bool:
+        """Whether no time passes, because a call is being served, or Temporal is watching the client's heartbeats."""
+        return self.is_serving or (self._heartbeats is not None and not self.is_paused)
 
     async def runs_out_before(self, is_over: Callable[[], bool]) -> bool:
         """Wait until the lease has run out, and return True; or until the saga ``is_over``, and return False."""
@@ -65,17 +92,24 @@ class ClientLease:
             if self._time_left > timedelta():
                 # A renewal only moves the end, which the next round finds. A new duration may bring it nearer.
                 await wait_until(lambda was=self.duration: is_over() or self.duration != was, within=self._time_left)
+                if self._is_clock_stopped and not is_over() and workflow.patched(_WAITS_WITHOUT_EVENTS):
+                    await workflow.wait_condition(lambda: is_over() or not self._is_clock_stopped)
             elif self.is_paused or not await self._returns_in_grace_period(is_over):
                 return True
         return False
 
     @property
     def _time_left(self) -> timedelta:
-        """How long until a pause ends, or the grace period begins. No time passes while a call is being served."""
-        allowed = self.duration if self.is_paused else self.duration - grace_period(self.duration)
-        if self.is_serving:
+        """How long until a pause ends, or the grace period begins."""
+        allowed = self.duration if self.is_paused else self._overdue_after
+        if self._is_clock_stopped:
             return allowed
         return self._renewed + allowed - workflow.now()
+
+    @property
+    def _overdue_after(self) -> timedelta:
+        """The silence after which the grace period begins."""
+        return self._usual_duration - grace_period(self._usual_duration)
 
     async def _returns_in_grace_period(self, is_over: Callable[[], bool]) -> bool:
         def has_returned() -> bool:
@@ -102,6 +136,28 @@ class ClientLease:
     def renew(self) -> None:
         """Restart the lease period."""
         self._renewed = workflow.now()
+
+    def renew_by_heartbeats(self) -> None:
+        """Restart the lease period, and take the client's further renewals as heartbeats."""
+        self.renew()
+        if self._heartbeats is None and workflow.patched(_WAITS_WITHOUT_EVENTS):
+            self._heartbeats = asyncio.create_task(self._follow_heartbeats())
+
+    async def _follow_heartbeats(self) -> None:
+        """Wait until the client's heartbeats have stopped, and record when the last one came."""
+        with suppress(ActivityError):
+            await workflow.execute_activity(
+                hold_lease,
+                activity_id=LEASE_ACTIVITY,
+                schedule_to_start_timeout=self._overdue_after,
+                heartbeat_timeout=self._overdue_after,
+                start_to_close_timeout=_NO_LIMIT,
+                retry_policy=RetryPolicy(maximum_attempts=1),
+            )
+        self._heartbeats = None
+        # A pause ends the heartbeats too, and its deadline must not move.
+        if not self.is_paused:
+            self._renewed = max(self._renewed, workflow.now() - self._overdue_after)
 
     def pause(self, deadline: timedelta | None, *, for_message: bool) -> None:
         """Give the next client until ``deadline`` to resume the saga.

@@ -34,6 +34,7 @@ class ScheduledActivity(ABC):
         self.command = command
         self.scheduled = now()
         self.cancel_requested = asyncio.Event()
+        self._next_heartbeat: asyncio.Timeout | None = None
 
     async def run(self) -> ActivityResolution:
         """Make attempts until one ends the activity."""
@@ -50,6 +51,26 @@ class ScheduledActivity(ABC):
     @abstractmethod
     async def attempt(self, number: int) -> ActivityResolution:
         """Wait for a worker, and let it make the attempt with this number, counted from 1."""
+
+    async def follow_heartbeats(self) -> ActivityResolution:
+        """Keep an attempt open whose worker has left it to a client, until that client's heartbeats stop."""
+        try:
+            async with asyncio.timeout(None) as self._next_heartbeat:
+                self.heartbeat()
+                await self.cancel_requested.wait()
+        except TimeoutError:
+            return timed_out(TimeoutType.TIMEOUT_TYPE_HEARTBEAT)
+        finally:
+            self._next_heartbeat = None
+        return CANCELLED
+
+    def heartbeat(self) -> bool:
+        """Take a client's heartbeat. Returns False if no attempt waits for one."""
+        if self._next_heartbeat is None or self._next_heartbeat.expired():
+            return False
+        limit = self.command.heartbeat_timeout.ToTimedelta().total_seconds()
+        self._next_heartbeat.reschedule(asyncio.get_running_loop().time() + limit)
+        return True
 
     async def is_cancelled_within(self, seconds: float) -> bool:
         """Wait for a request to cancel the activity, and return whether one has come."""

@@ -179,11 +179,17 @@ class WorkflowService:
 
     async def respond_activity_task_failed_by_id(self, request: api.RespondActivityTaskFailedByIdRequest) -> Fields:
         """Fail an activity's attempt in its worker's place."""
-        run = self._open_run(WorkflowExecution(workflow_id=request.workflow_id, run_id=request.run_id))
-        activity = {each.command.activity_id: each for each in run.activities.values()}.get(request.activity_id)
+        activity = self._activity(request.workflow_id, request.run_id, request.activity_id)
         if not isinstance(activity, PolledActivity):
             _fail(RPCStatusCode.NOT_FOUND, "activity not found")
         activity.report(ActivityResolution(failed=Failed(failure=request.failure)))
+        return {}
+
+    async def record_activity_task_heartbeat_by_id(self, request: api.RecordActivityTaskHeartbeatByIdRequest) -> Fields:
+        """Take a heartbeat for an attempt that its worker has left to a client."""
+        activity = self._activity(request.workflow_id, request.run_id, request.activity_id)
+        if activity is None or not activity.heartbeat():
+            _fail(RPCStatusCode.NOT_FOUND, "activity not found")
         return {}
 
     async def query_workflow(self, request: api.QueryWorkflowRequest) -> Fields:
@@ -281,6 +287,10 @@ class WorkflowService:
             detail = WorkflowExecutionAlreadyStartedFailure(run_id=last.id if last else "")
             _fail(RPCStatusCode.ALREADY_EXISTS, "workflow execution already started", detail)
         return run
+
+    def _activity(self, workflow_id: str, run_id: str, activity_id: str) -> ScheduledActivity | None:
+        run = self._open_run(WorkflowExecution(workflow_id=workflow_id, run_id=run_id))
+        return {each.command.activity_id: each for each in run.activities.values()}.get(activity_id)
 
     def _run(self, execution: WorkflowExecution) -> WorkflowRun:
         if (run := self._namespace.find(execution.workflow_id, execution.run_id)) is None:

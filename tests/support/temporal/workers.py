@@ -54,7 +54,8 @@ class Core:
         self._activations = asyncio.Queue[WorkflowActivation | None]()
         self._activity_tasks = asyncio.Queue[ActivityTask | None]()
         self._completions: dict[str, asyncio.Future[WorkflowActivationCompletion]] = {}
-        self._attempts: dict[bytes, asyncio.Future[ActivityResolution]] = {}
+        # An attempt that its worker leaves to a client has no result.
+        self._attempts: dict[bytes, asyncio.Future[ActivityResolution | None]] = {}
         self._running: set[bytes] = set()
 
     async def validate(self) -> NamespaceInfo:
@@ -83,8 +84,10 @@ class Core:
     async def complete_activity_task(self, completion: ActivityTaskCompletion) -> None:
         """Hand the result of an attempt to the server."""
         self._running.discard(completion.task_token)
-        # The two kinds of results have the same fields.
-        result = ActivityResolution.FromString(completion.result.SerializeToString())
+        result = None
+        if not completion.result.HasField("will_complete_async"):
+            # The two kinds of results have the same other fields.
+            result = ActivityResolution.FromString(completion.result.SerializeToString())
         self._server.call_soon_threadsafe(lambda: self._attempts.pop(completion.task_token).set_result(result))
 
     def record_activity_heartbeat(self, _heartbeat: object) -> None:
@@ -115,7 +118,7 @@ class Core:
         if self.cached.pop(run.id, None):
             await self.activate(run, WorkflowActivation(jobs=[job_of("remove_from_cache")]))
 
-    def start_attempt(self, task: ActivityTask) -> asyncio.Future[ActivityResolution]:
+    def start_attempt(self, task: ActivityTask) -> asyncio.Future[ActivityResolution | None]:
         """Give the worker an attempt at an activity."""
         result = self._attempts[task.task_token] = self._server.create_future()
         self._send(self._activity_tasks.put_nowait, task)
@@ -271,7 +274,7 @@ class PolledActivity(ScheduledActivity):
         limit = self.command.start_to_close_timeout.ToTimedelta().total_seconds()
         await asyncio.wait(ends, timeout=limit or None, return_when=asyncio.FIRST_COMPLETED)
         if result.done():
-            return result.result()
+            return result.result() or await self.follow_heartbeats()
         # The worker learns with its next heartbeat that the attempt was given up.
         delay = HEARTBEAT_INTERVAL.total_seconds()
         asyncio.get_running_loop().call_later(delay, worker.cancel_attempt, token, "is_not_found")
