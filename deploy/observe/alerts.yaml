@@ -3,28 +3,38 @@ groups:
   - name: countermand
     rules:
       - alert: JanitorLate
-        expr: time() - max(countermand_last_sweep_seconds) > 120
+        # The metric disappears with the last worker, and a comparison with nothing is never true.
+        expr: absent(last_over_time(countermand_last_sweep_seconds[2m]) >= time() - 120)
+        for: 1m
         annotations:
           summary: "No sweep for lost sagas for over two minutes: is a worker running? (countermand doctor)"
       - alert: StuckWorkflows
-        expr: countermand_stuck_workflows and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        expr: countermand_stuck_workflows > 0 and on (instance) topk by (namespace) (1, countermand_last_sweep_seconds)
         annotations:
           summary: "Workflows make no progress (countermand saga recover --status)"
       - alert: OpenResiduals
-        expr: countermand_open_residuals and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        expr: countermand_open_residuals > 0 and on (instance) topk by (namespace) (1, countermand_last_sweep_seconds)
         annotations:
           summary: "Effects could not be undone and wait for a decision (countermand saga list --state needs_attention)"
       - alert: SlowRollbacks
-        expr: countermand_slow_rollbacks and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        expr: countermand_slow_rollbacks > 0 and on (instance) topk by (namespace) (1, countermand_last_sweep_seconds)
         annotations:
           summary: "Rollbacks wait for a provider (countermand saga list --state compensating)"
       - alert: AuditBacklog
-        expr: countermand_audit_backlog and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        expr: countermand_audit_backlog > 0 and on (instance) topk by (namespace) (1, countermand_last_sweep_seconds)
         for: 2m
         annotations:
           summary: "Entries can't be appended to the audit log (countermand saga recover --status)"
       - alert: FailedUndos
-        expr: sum by (tool) (increase(countermand_undos_total{outcome="failed"}[10m])) > 0
+        # A counter's series begins with its first failure, which "increase" does not see. So a new series counts too.
+        expr: >-
+          sum by (tool) (
+            increase(countermand_undos_total{outcome="failed"}[10m]) > 0
+            or max_over_time((
+              countermand_undos_total{outcome="failed"}
+              unless last_over_time(countermand_undos_total{outcome="failed"}[3m] offset 1m)
+            )[10m:15s])
+          )
         annotations:
           summary: "Undos of {{ $labels.tool }} fail"
       - alert: ManyRollbacks

@@ -70,6 +70,8 @@ BUBBLEWRAP = Program(("bwrap",), "bubblewrap")
 QEMU = Program(("qemu-system-x86_64",), "qemu-system-x86")
 BUSYBOX = Program(("busybox",), "busybox-static")
 KERNEL = Program((f"{FOLDER}/vmlinuz-*", "/boot/vmlinuz-*-cloud-amd64"), "linux-image-cloud-amd64")
+PROMTOOL = Program((f"{FOLDER}/promtool", "promtool"), "promtool")
+"""conda-forge's Prometheus comes without it."""
 
 
 def install() -> None:
@@ -80,12 +82,13 @@ def install() -> None:
             HAPROXY,
             PGBOUNCER,
             BUBBLEWRAP,
+            PROMTOOL,
             *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else []),
         ]
     missing = [program for program in programs if not program.find()]
     conda, apt = os.environ.get("CONDA", ""), shutil.which("apt-get")
     from_conda = [program for program in missing if conda and program.conda_forge]
-    left_to_debian = [program for program in missing if program not in (*from_conda, KERNEL)]
+    left_to_debian = [program for program in missing if program not in (*from_conda, KERNEL, PROMTOOL)]
     from_debian = [program.package for program in left_to_debian if program.is_in_debian]
     FOLDER.mkdir(exist_ok=True)
     if from_conda:
@@ -100,6 +103,8 @@ def install() -> None:
             _run(apt, "-qq", "install", "--no-install-recommends", *from_debian)
     if apt and KERNEL in missing:
         _unpack_kernel()
+    if apt and PROMTOOL in missing:
+        _unpack_promtool()
     if left := [program.package for program in missing if not program.find()]:
         _say(f"Some tests will be skipped. They need these programs, by Debian's names: {' '.join(left)}")
 
@@ -107,13 +112,22 @@ def install() -> None:
 def _unpack_kernel() -> None:
     """Installing the package would change how this machine boots. Other distributions don't have it."""
     package = re.search(r"Depends: (linux-image-\S+)", _run("apt-cache", "depends", KERNEL.package, check=False))
-    if package is None:
-        return
-    _say(f"Unpacking the kernel of Debian's {package[1]} in {FOLDER} ...")
+    if package is not None:
+        _unpack(package[1], "boot/vmlinuz-*")
+
+
+def _unpack_promtool() -> None:
+    """Before Debian 13, it is part of the package ``prometheus``, whose installation would start a server."""
+    has_own_package = "Filename:" in _run("apt-cache", "show", PROMTOOL.package, check=False)
+    _unpack(PROMTOOL.package if has_own_package else "prometheus", "usr/bin/promtool")
+
+
+def _unpack(package: str, file: str) -> None:
+    _say(f"Unpacking {file} of Debian's {package} in {FOLDER} ...")
     with tempfile.TemporaryDirectory() as folder:
-        _run("apt-get", "-qq", "download", package[1], folder=folder)
+        _run("apt-get", "-qq", "download", package, folder=folder)
         _run("dpkg-deb", "--extract", *Path(folder).glob("*.deb"), folder)
-        shutil.copy(next(Path(folder).glob("boot/vmlinuz-*")), FOLDER)
+        shutil.copy(next(Path(folder).glob(file)), FOLDER)
 
 
 def _run(*command: str | Path, folder: str | None = None, check: bool = True) -> str:
