@@ -43,6 +43,9 @@ services:
     <<: *service
     image: postgres:16
     user: postgres
+    # The default is 100. Temporal opens up to 120 connections, the page 105, "mcp" 60, and each worker 45.
+    # During a release, there are twice as many workers.
+    command: [postgres, -c, max_connections=500]
     environment:
       # A random password that is stored nowhere: the superuser connects only inside the container.
       POSTGRES_PASSWORD_FILE: /proc/sys/kernel/random/uuid
@@ -52,7 +55,7 @@ services:
       - ./deploy/postgresql.sql:/docker-entrypoint-initdb.d/countermand.sql:ro
     tmpfs: [/tmp, "/var/run/postgresql:mode=1777"]
     shm_size: 256m
-    mem_limit: 1g
+    mem_limit: 2g
     healthcheck:
       # Over TCP, because the server that runs countermand.sql listens only on a socket.
       test: [CMD, pg_isready, --host, 127.0.0.1, --port, "5432"]

@@ -9,10 +9,12 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter
+from sqlalchemy import QueuePool, make_url
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.saga.model.default_timeouts import EFFECT_TIMEOUT
+from countermand.saga.storage.postgresql import create_postgresql_engine
 from countermand.settings import Settings
 
 ROOT = Path(__file__).parents[3]
@@ -41,6 +43,9 @@ class Service(BaseModel):
 COMPOSITION = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
 SERVICES = TypeAdapter(dict[str, Service]).validate_python(COMPOSITION["services"])
 JOBS = {"temporal-schema", "temporal-namespace", "setup"}
+DATABASE = "COUNTERMAND_AUDIT_DATABASE"
+SPARE_CONNECTIONS = 15
+"""For commands, backups and the superuser."""
 LONGEST_EXIT = 2 * (Settings.model_fields["drain_seconds"].default + EFFECT_TIMEOUT.total_seconds()) + 20
 """The runs of graphs drain first, and then the other calls."""
 
@@ -95,6 +100,25 @@ def test_jobs_give_up_logs_are_limited_and_our_image_is_never_pulled() -> None:
 
 def test_temporal_has_more_than_its_four_shards() -> None:
     assert int(SERVICES["temporal"].environment["NUM_HISTORY_SHARDS"]) > 4
+
+
+def test_postgresql_takes_every_connection_that_the_services_can_open_during_a_release() -> None:
+    pool = create_postgresql_engine(make_url("postgresql://")).pool
+    assert isinstance(pool, QueuePool)
+    # A worker has pools for the log, the salts and the checkpoints. The page is a worker too, and a reader: that has
+    # pools for the records, the shared rows, the checkpoints and the sign-ins.
+    worker, reader = 3, 4
+    old_and_new_workers = 2 * COMPOSITION["services"]["worker"]["deploy"]["replicas"]
+    pools = {"worker": old_and_new_workers * worker, "web": worker + reader, "mcp": reader}
+    ours = sum(pools.values()) * (pool.size() + pool._max_overflow)
+    # Each of Temporal's four services has pools of its own. These are the defaults of its image.
+    environment = SERVICES["temporal"].environment
+    temporal = 4 * (int(environment.get("SQL_MAX_CONNS", 20)) + int(environment.get("SQL_VIS_MAX_CONNS", 10)))
+    settings = dict(each.split("=") for each in SERVICES["postgresql"].command if "=" in each)
+
+    users = {name for name, each in COMPOSITION["services"].items() if DATABASE in each.get("secrets", ())}
+    assert users == {"postgresql", *pools}
+    assert temporal + ours + SPARE_CONNECTIONS <= int(settings.get("max_connections", 100))
 
 
 def test_every_mounted_file_exists() -> None:
