@@ -21,6 +21,7 @@ from countermand.saga.client.saga_client import RunInProgress, SagaClient
 from countermand.saga.model.tool_descriptor import describe
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.pipeline.attempts import LateResult
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.workflows.lease import LEASE_ACTIVITY
 from countermand.saga.workflows.messages import ApplicationSagaInput, CallDetails, CallRequest, PauseRequest
@@ -65,7 +66,7 @@ class Cluster(UnreliableCluster):
 class Process(ClientEngine):
     """An application in virtual time, whose calls run at the cluster's workers and report no model calls."""
 
-    backup_result = None
+    backup_result: LateResult | None = None
 
     def __init__(self, lease: float) -> None:
         super().__init__(asyncio.get_running_loop(), "sagas")
