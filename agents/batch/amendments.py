@@ -9,18 +9,15 @@ Lines start in the order of the latest file. A line counts as executed if its ef
     d     rolled back     missing            it is withdrawn
     e     running         missing            it is cancelled, and withdrawn once it has no effect
     f                     new                it is run
+    g     executed        invalid            it stays as it has run
 """
 
-import hashlib
-import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from pathlib import PurePath
 
 from sqlalchemy import Connection
 
-from countermand.agents.batch.batch_file import MAX_LINES, InvalidBatchLine
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.lines import MAX_LINES, BatchLine, InvalidBatchLine
 from countermand.agents.batch.snapshot import with_lost_attempts
 from countermand.agents.batch.state import BatchItem, BatchSettings
 from countermand.agents.batch.store import StoredBatch, no_check
@@ -31,9 +28,6 @@ from countermand.saga.records import jobs
 from countermand.saga.records.store import records_of
 
 _MAX_LISTED = 5
-
-STANDARD_INPUT = "-"
-"""The name of standard input on the command line."""
 
 
 class BatchConflict(CountermandError):
@@ -52,7 +46,7 @@ class DuplicateLines(BatchConflict):
     """A file has ``lines`` that another ``batch`` has run with effects, or may still run."""
 
     def __init__(self, batch: str, lines: Sequence[BatchLine]) -> None:
-        ids = ", ".join(line.id for line in lines[:_MAX_LISTED])
+        ids = ", ".join(line.shown_id for line in lines[:_MAX_LISTED])
         more = ", …" if len(lines) > _MAX_LISTED else ""
         super().__init__(f"batch {batch} also has {counted(len(lines), 'line')} of this file ({ids}{more})")
         self.batch = batch
@@ -60,9 +54,9 @@ class DuplicateLines(BatchConflict):
 
 
 def is_same_file(items: Sequence[BatchItem], file: Sequence[BatchLine]) -> bool:
-    """Whether a file has just the lines that a batch was last given."""
-    given = {item.line.id: item.line.content for item in items if not item.is_omitted}
-    return given == {line.id: line.content for line in file}
+    """Whether a file has just the valid lines that a batch was last given."""
+    given = {item.line.id: item.line.content for item in items if not item.is_omitted and not item.line.problem}
+    return given == {line.id: line.content for line in file if not line.problem}
 
 
 async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[BatchLine]) -> list[BatchItem]:
@@ -91,13 +85,17 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
         line = lines.get(item.line.id)
         if line is None:
             amended.append(item.omitted())
+        elif item.may_have_effect and line.problem:
+            as_run = item.line.model_copy(update={"number": line.number, "cells": line.cells})
+            amended.append(item.model_copy(update={"line": as_run, "is_omitted": False}))
         elif item.may_have_effect and item.request != line.request_digest:
             refused.append(InvalidBatchLine(number=line.number, field="id", reason=_why_refused(item, line)))
         else:
             amended.append(_with_line(item, line))
     if refused:
         raise LinesAlreadyExecuted(tuple(refused))
-    _check_lines_are_new(new_lines, amended)
+    was_valid = {item.line.id for item in before if not item.line.problem}
+    _check_lines_are_new([line for line in file if not line.problem and line.id not in was_valid], amended)
     return _in_file_order(amended, file)
 
 
@@ -119,8 +117,8 @@ def _with_line(item: BatchItem, line: BatchLine) -> BatchItem:
         return item
     amended = item.model_copy(update={"line": line, "request": line.request_digest, "is_omitted": False})
     # The digest stands for the request, which may have been erased.
-    before = (item.request, item.line.model, item.line.max_attempts)
-    is_corrected = before != (amended.request, line.model, line.max_attempts)
+    before = (item.request, item.line.model, item.line.max_attempts, item.line.problem)
+    is_corrected = before != (amended.request, line.model, line.max_attempts, line.problem)
     return amended.requeued() if is_corrected else amended
 
 
@@ -147,9 +145,10 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
         return f"saga {saga} is still running: wait for its end, or cancel the batch"
     if item.line.text == line.text and item.line.request != line.request:
         # The operator has probably forgotten an option, and a new id would repeat the effect.
-        return f"{line.id!r} has run with another user or configuration: pass the same options as before"
+        return f"{line.shown_id!r} has run with another user or configuration: pass the same options as before"
     if item.state in {TurnOutcome.UNDECLARED, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
-        return f"{line.id!r} has called an undeclared tool in saga {saga}: check its effect, and give the line a new id"
+        advice = "check its effect, and give the line a new id"
+        return f"{line.shown_id!r} has called an undeclared tool in saga {saga}: {advice}"
     statuses = {
         TurnOutcome.COMMITTED: "was already executed",
         TurnOutcome.KEPT: "was partly executed",
@@ -158,7 +157,7 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
     }
     status = statuses.get(TurnOutcome(item.state), "needs attention")
     return (
-        f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id, "
+        f"{line.shown_id!r} {status} with different content, as saga {saga}: give this line a new id, "
         f"or revoke an executed one first ('countermand saga revoke {saga}')"
     )
 
@@ -198,15 +197,3 @@ async def duplicate_check(
 
 def _queued(items: Sequence[BatchItem]) -> dict[str, BatchLine]:
     return {item.identity: item.line for item in items if item.state == jobs.QUEUED}
-
-
-def default_batch_id(file: str, lines: Sequence[BatchLine]) -> str:
-    """Derive a batch id from a file's name and content, so that running the same file again resumes the same batch."""
-    content = "\n".join(line.model_dump_json() for line in lines)
-    return f"{_stem(file)}-{hashlib.sha256(content.encode()).hexdigest()[:12]}"
-
-
-def _stem(file: str) -> str:
-    """A file's name without its extension, in a form that is valid as the beginning of a batch id."""
-    stem = "stdin" if file == STANDARD_INPUT else PurePath(file).stem
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", stem)[:48]

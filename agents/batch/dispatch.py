@@ -6,7 +6,9 @@ over, the next call finds a running line that the workflow does not follow, and 
 
 from collections.abc import Iterable
 from datetime import timedelta
+from operator import not_
 
+from pydantic import Field
 from temporalio import activity
 from temporalio.client import Client
 
@@ -34,9 +36,10 @@ class DispatchRequest(FrozenModel):
     Attributes:
         batch: The batch's id.
         followed: The sagas whose ends the workflow waits for. Temporal has started all of them.
-        waiting: How many of them wait, as for an approval.
+        waiting: How many of them wait without a slot, as for an approval.
         ended: The outcomes since the last request, by their sagas.
         after_command: Whether a command may have cancelled lines since the last request.
+        quota_error: The model provider's error, if all lines that have a slot wait for its quota.
     """
 
     batch: str
@@ -44,6 +47,7 @@ class DispatchRequest(FrozenModel):
     waiting: int
     ended: dict[str, LineOutcome]
     after_command: bool
+    quota_error: str = Field(default="", exclude_if=not_)
 
 
 class DispatchedLine(FrozenModel):
@@ -73,6 +77,9 @@ async def dispatch_lines(request: DispatchRequest) -> DispatchResponse:
     if request.after_command:
         # The command could not cancel the sagas that the workflow was just starting.
         await cancel_sagas(client, (await load_batch(client, request.batch, IS_RUNNING)).items)
+    if request.quota_error and not (batch := await load_batch(client, request.batch)).state.is_interrupted:
+        # As after an operator's pause, a command then does not wait for these lines.
+        await batch.save(command=lambda state: state.interrupted(request.quota_error))
 
     async def catch_up(item: BatchItem) -> ObservedLine:
         if outcome := request.ended.get(item.saga):

@@ -7,13 +7,36 @@ from operator import not_
 
 from pydantic import Field
 
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal
+
+MAX_LINES = 100_000
 
 _DEFAULT_ID = re.compile(r"text-[0-9a-f]{16}(\.\d+)?")
 
+_TURN = re.compile(r"[tsm]\d+")
+"""The saga of such a line would have the id of a turn in a conversation that is named like the batch."""
+
+
+class BatchInvalid(CountermandError):
+    """The file is not a batch; the message says why, and how to fix it. ``number`` is the row that shows it."""
+
+    def __init__(self, message: str, number: int | None = None) -> None:
+        super().__init__(message)
+        self.number = number
+
+
+class InvalidBatchLine(FrozenModel):
+    """A line that can't be run: its number, the invalid field, and the reason."""
+
+    number: int
+    field: str
+    reason: str
+
 
 class BatchLine(FrozenModel):
-    """One valid line of a batch.
+    """One line of a batch.
 
     Attributes:
         number: Its number in the file, from 1.
@@ -25,6 +48,9 @@ class BatchLine(FrozenModel):
         configurable: Values for the graph's ``config["configurable"]``.
         context: Values for the graph's runtime context.
         known_as: The ``request_digest`` that the same row of its file has in an earlier batch, with another wording.
+        label: The id that the file gives, if that can't be a part of a saga's id.
+        cells: Its row, for the batch's result.
+        problem: Why it can't run, if it can't.
     """
 
     number: int = Field(ge=1)
@@ -36,6 +62,14 @@ class BatchLine(FrozenModel):
     configurable: JsonObject = Field(default={}, exclude_if=not_)
     context: JsonObject = Field(default={}, exclude_if=not_)
     known_as: str = Field(default="", exclude_if=not_)
+    label: str = Field(default="", exclude_if=not_)
+    cells: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    problem: InvalidBatchLine | None = Field(default=None, exclude_if=not_)
+
+    @property
+    def shown_id(self) -> str:
+        """The id by which the user knows it."""
+        return self.label or self.id
 
     def principal_in(self, batch: Principal) -> Principal:
         """For whom the line acts, in a batch that this principal has started."""
@@ -58,7 +92,7 @@ class BatchLine(FrozenModel):
 
     @property
     def content(self) -> tuple[object, ...]:
-        """The request, and how it is run. Lines with the same id must have the same content."""
+        """The request, and how it is run."""
         return self.request, self.model, self.max_attempts
 
 
@@ -67,8 +101,25 @@ def default_id(text: str, occurrence: int) -> str:
 
     Two such lines with the same text are two requests. ``occurrence`` counts them from 1, and makes their ids differ.
     """
-    text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
+    text_id = f"text-{_digest(text)}"
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
+
+
+def line_id_of(given: str) -> str:
+    """The id of the line for which a file gives any text, such as ``INV/2027/2``."""
+    if re.fullmatch(ID_PATTERN, given) and not _TURN.fullmatch(given):
+        return given
+    readable = re.findall(r"[A-Za-z0-9]+", masked(given)[:40])
+    return "-".join(["id", *readable, _digest(given)])
+
+
+def account_of(user: str) -> str:
+    """The account of a user whom a file names. The audit log keeps it for good, so an email address gets a digest."""
+    return user if re.fullmatch(ID_PATTERN, user) else f"user-{_digest(user.lower())}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def saga_id(batch: str, line: BatchLine, attempt: int) -> str:

@@ -18,7 +18,7 @@ from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import amounts_by_step
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
-from countermand.saga.model.policy import Money
+from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaState, StepReport
 from countermand.saga.model.tool_options import MoneyMove
 from countermand.saga.model.toolset import Toolset
@@ -30,6 +30,11 @@ _NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
 
 Amounts = dict[str, int]
 """Minor units by currency."""
+
+
+def money(amounts: Amounts) -> str:
+    """Amounts in major units, such as 185.00 USD."""
+    return " + ".join(in_major_units(amount, currency) for currency, amount in amounts.items()) or "nothing"
 
 
 class MoneyMoved(FrozenModel):

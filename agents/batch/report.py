@@ -5,20 +5,21 @@ records if those are newer or the histories have expired.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import NamedTuple
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution
 
+from countermand.agents.batch.lines import InvalidBatchLine
 from countermand.agents.batch.outcomes import (
     Amounts,
     read_result,
     reason_of,
 )
 from countermand.agents.batch.snapshot import read_snapshot
-from countermand.agents.batch.state import BatchItem, EndedAttempt
+from countermand.agents.batch.state import INVALID, BatchItem, EndedAttempt
 from countermand.agents.batch.store import HAS_STARTED
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.audit.database import JobItemRow
@@ -94,6 +95,7 @@ class BatchReport(FrozenModel):
 
     batch: str
     lines: tuple[BatchReportLine, ...]
+    invalid: tuple[InvalidBatchLine, ...] = Field(default=(), description="The rows that can't run.")
     waiting: int
     states: dict[TurnOutcome, OutcomeTotals]
     total: OutcomeTotals
@@ -111,18 +113,20 @@ class _LineSaga(NamedTuple):
 
 async def read_report(client: Client, batch_id: str) -> BatchReport:
     """The report of a batch, whether or not it has ended. Raises as ``read_snapshot``."""
-    batch = await read_snapshot(client, batch_id, HAS_STARTED)
+    batch = await read_snapshot(client, batch_id, HAS_STARTED, JobItemRow.state == INVALID)
     sagas_of_batch = "WorkflowId STARTS_WITH " + quoted(f"{batch_id}/")
     executions = {execution.id: execution async for execution in client.list_workflows(sagas_of_batch)}
 
     ended = [item for item in batch.items if item.has_ended]
-    report_lines = await bounded_gather(lambda item: _report_line(client, item, executions), ended)
-    return summarize(
+    report_lines = await bounded_gather(lambda item: report_line(client, item, executions), ended)
+    report = summarize(
         batch_id,
         sorted(report_lines, key=lambda line: line.number),
         list(executions.values()),
         total=batch.status.lines,
     )
+    invalid = [item.line.problem for item in batch.items if item.state == INVALID]
+    return report.model_copy(update={"invalid": (*invalid,)})
 
 
 def summarize(
@@ -178,7 +182,9 @@ async def read_line(client: Client, attempt: EndedAttempt) -> BatchLineResult:
     """The result of one attempt at a line, with the agent's last message."""
     line = attempt.item.line
     saga = await _read_attempt(client, attempt.saga, attempt.state)
-    return BatchLineResult(number=line.number, id=line.id, text=saga.answer, ending=attempt.state, saga=saga.report)
+    return BatchLineResult(
+        number=line.number, id=line.shown_id, text=saga.answer, ending=attempt.state, saga=saga.report
+    )
 
 
 def _outcome_totals(lines: list[BatchReportLine]) -> OutcomeTotals:
@@ -196,7 +202,7 @@ def _total(amounts: Iterable[Amounts]) -> Amounts:
     return dict(total)
 
 
-async def _report_line(client: Client, item: BatchItem, executions: dict[str, WorkflowExecution]) -> BatchReportLine:
+async def report_line(client: Client, item: BatchItem, executions: Mapping[str, WorkflowExecution]) -> BatchReportLine:
     """Report a line by its last attempt, with the money of all its attempts."""
     outcome = TurnOutcome(item.state)
     last = await _read_attempt(client, item.saga, outcome)
@@ -204,7 +210,7 @@ async def _report_line(client: Client, item: BatchItem, executions: dict[str, Wo
     money = item.money
     return BatchReportLine(
         number=line.number,
-        id=line.id,
+        id=line.shown_id,
         saga=last.report.id,
         attempt=item.attempt,
         state=outcome,

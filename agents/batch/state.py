@@ -1,7 +1,7 @@
 """The state of a batch and of its lines, and the rules by which they change.
 
 Each attempt at a line is a separate saga. A line is queued, running or ended. It is withdrawn instead if the latest
-file omits it and it has no effect.
+file omits it and it has no effect, and invalid if that file has a problem in its row.
 """
 
 import math
@@ -14,9 +14,9 @@ from typing import NamedTuple, Self
 
 from pydantic import Field
 
-from countermand.agents.batch.batch_file import Wording, distinct
 from countermand.agents.batch.lines import BatchLine, saga_id
 from countermand.agents.batch.outcomes import Amounts, LineOutcome, MoneyMoved
+from countermand.agents.batch.templates import Wording, distinct
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -41,8 +41,9 @@ CANCELLED = "cancelled"
 """Begins the reason for the pause of a batch whose running lines are cancelled."""
 
 WITHDRAWN = "withdrawn"
+INVALID = "invalid"
 
-_WITHOUT_OUTCOME = {QUEUED, RUNNING, WITHDRAWN}
+_WITHOUT_OUTCOME = {QUEUED, RUNNING, WITHDRAWN, INVALID}
 
 _SHORTEST_STREAK = 5
 """The fewest lines in a row whose failures pause a batch by default."""
@@ -119,11 +120,13 @@ class BatchItem(FrozenModel):
 
     @property
     def state(self) -> str:
-        """``QUEUED``, ``RUNNING``, ``WITHDRAWN``, or the outcome of its last attempt."""
+        """``QUEUED``, ``RUNNING``, ``WITHDRAWN``, ``INVALID``, or the outcome of its last attempt."""
         if self.is_running:
             return RUNNING
         if self.is_omitted and not self.may_have_effect:
             return WITHDRAWN
+        if self.line.problem and not self.may_have_effect:
+            return INVALID
         if self.is_requeued or not self.attempt:
             return QUEUED
         return self.outcomes[self.attempt].state.value
@@ -172,8 +175,9 @@ class BatchItem(FrozenModel):
         return self.model_copy(update={"cancel_reason": reason}) if self.is_running else self
 
     def omitted(self) -> Self:
-        """The line after a file has left it out."""
-        omitted = self.model_copy(update={"is_omitted": True, "is_requeued": False})
+        """The line after a file has left it out. That file may have other columns, so its cells no longer fit."""
+        line = self.line.model_copy(update={"cells": ()})
+        omitted = self.model_copy(update={"line": line, "is_omitted": True, "is_requeued": False})
         return omitted.cancelled("its line was removed from the batch's file")
 
     def erased(self) -> Self:
@@ -239,7 +243,10 @@ class BatchSettings(FrozenModel):
         stop_after: After how many failures the batch pauses. By default, when many in a row have one reason.
         limit: How many more lines are started before the batch pauses.
         refuse_duplicates: Whether no line is queued that another batch of the tenant has executed, or may yet.
+            That is so for all batches that ``start_file`` has started.
         wordings: Those with which its files were read, by which a later batch recognizes their rows.
+        columns: The header of its latest file.
+        title: The name of an uploaded file, of which the batch's id keeps only the Latin letters.
     """
 
     graph: ServedGraph
@@ -253,6 +260,8 @@ class BatchSettings(FrozenModel):
     limit: int | None = Field(default=None, ge=1)
     refuse_duplicates: bool = False
     wordings: tuple[Wording, ...] = Field(default=(), exclude_if=not_)
+    columns: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    title: str = Field(default="", exclude_if=not_)
 
     def following(self, earlier: "BatchSettings") -> Self:
         """These settings for a batch that has had others, whose lines it may still have."""
@@ -272,7 +281,9 @@ class BatchStatus(FrozenModel):
 
     Attributes:
         id: The batch's id.
-        lines: How many lines it has, without those that are withdrawn.
+        title: The name of its file, if that was uploaded.
+        lines: How many lines it has, without those that are withdrawn or invalid.
+        invalid: How many are invalid.
         running: How many are running, with those that wait.
         waits: What running lines wait for, by their sagas.
         states: How many have each outcome.
@@ -282,7 +293,9 @@ class BatchStatus(FrozenModel):
     """
 
     id: str
+    title: str = Field(default="", exclude_if=not_)
     lines: int
+    invalid: int = 0
     running: int
     waits: dict[str, BatchLineWait]
     states: dict[TurnOutcome, int]
@@ -311,7 +324,7 @@ class BatchState(FrozenModel):
         commands: How many commands it has got. Each one invalidates the decisions that are not yet written.
         generation: How often it was started or resumed.
         paused: Why no more lines are started; empty if they are.
-        is_interrupted: Whether a command has paused it, and not one of its own rules.
+        is_interrupted: Whether a command or the model's quota has paused it, and not its lines' outcomes.
         is_restored: Whether it was unfinished at a restore, and so must never continue.
         counts: The number of lines in each ``BatchItem.state``.
         money: What all attempts have moved.
@@ -333,6 +346,11 @@ class BatchState(FrozenModel):
     started: int = 0
     failed: int = 0
     streak: FailureStreak = FailureStreak()
+
+    @property
+    def lines(self) -> int:
+        """How many lines have run, or are to run."""
+        return self.counts.total() - self.counts[WITHDRAWN] - self.counts[INVALID]
 
     @property
     def has_work(self) -> bool:
@@ -358,7 +376,9 @@ class BatchState(FrozenModel):
         """The batch's status, given what its running lines wait for."""
         return BatchStatus(
             id=self.id,
-            lines=self.counts.total() - self.counts[WITHDRAWN],
+            title=self.settings.title,
+            lines=self.lines,
+            invalid=self.counts[INVALID],
             running=self.counts[RUNNING],
             waits=waits,
             states={outcome: self.counts[outcome] for outcome in TurnOutcome if self.counts[outcome]},
@@ -434,7 +454,7 @@ def _reason_to_pause(state: BatchState) -> str:
         return "it has reached its limit"
     # The user's own threshold replaces the default rule.
     if settings.stop_after:
-        return f"{state.failed} lines failed" if settings.stop_after.reached(state.failed, state.counts.total()) else ""
+        return f"{state.failed} lines failed" if settings.stop_after.reached(state.failed, state.lines) else ""
     # Failures often end sooner than the successes that run with them, so a streak below the concurrency is normal.
     if state.streak.lines >= max(_SHORTEST_STREAK, settings.concurrency):
         return f"{state.streak.lines} lines in a row failed for one reason"

@@ -6,59 +6,61 @@ a stored line has, the new line is ``known_as`` that digest, and the check for d
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
 from temporalio.client import Client
 
-from countermand.agents.batch.batch_file import BatchInvalid, ParsedBatchFile, Wording, distinct
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.batch_file import BatchFile, LineReader, fields_in
+from countermand.agents.batch.lines import BatchInvalid, BatchLine
+from countermand.agents.batch.sheets import Sheet, field_name
 from countermand.agents.batch.state import BatchState
 from countermand.agents.batch.store import load_batch, load_states
+from countermand.agents.batch.templates import Wording, distinct
 from countermand.saga.audit.database import JobItemRow
 from countermand.saga.records import jobs
 from countermand.saga.records.shared_database import database_of
 
 
-async def with_known_rows(
-    client: Client, tenant: str, file: ParsedBatchFile, wording: Wording, read: Callable[[Wording], ParsedBatchFile]
-) -> list[BatchLine]:
-    """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording.
-
-    Args:
-        client: Has the database.
-        tenant: The tenant of the new batch.
-        file: The file, as read with ``wording``.
-        wording: That of the new batch.
-        read: Reads the same file with another wording.
-    """
+async def with_known_rows(client: Client, tenant: str, file: BatchFile) -> list[BatchLine]:
+    """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording."""
     numbers: dict[str, int] = {}
-    for earlier in await _other_wordings(client, tenant, file, wording):
+    for earlier in await _other_wordings(client, tenant, file):
         # The wording of another kind of file names columns that this one lacks.
         with suppress(BatchInvalid):
-            reworded = await asyncio.to_thread(read, earlier)
-            numbers |= {line.request_digest: line.number for line in reworded.lines}
+            numbers |= await asyncio.to_thread(_numbers_by_request, file.sheet, earlier)
     stored = await database_of(client).read(partial(jobs.stored_requests, [*numbers]))
     known_as = {numbers[request]: request for request in sorted(stored)}
     return [line.model_copy(update={"known_as": known_as.get(line.number, "")}) for line in file.lines]
 
 
-async def _other_wordings(client: Client, tenant: str, file: ParsedBatchFile, wording: Wording) -> Sequence[Wording]:
-    """The wordings of a tenant's batches that differ from this one, each once."""
-    wordings = [wording]
+def _numbers_by_request(sheet: Sheet, wording: Wording) -> dict[str, int]:
+    lines = map(LineReader(sheet, wording).line_of, sheet.rows)
+    return {line.request_digest: line.number for line in lines if not line.problem}
+
+
+async def _other_wordings(client: Client, tenant: str, file: BatchFile) -> Sequence[Wording]:
+    """The wordings of a tenant's batches that differ from the file's, each once."""
+    wordings = [file.wording]
     for state in await load_states(client, tenant):
-        wordings += state.settings.wordings or await _inferred_wordings(client, state, file, wording)
+        wordings += state.settings.wordings or await _inferred_wordings(client, state, file)
     return distinct(wordings)[1:]
 
 
-async def _inferred_wordings(client: Client, state: BatchState, file: ParsedBatchFile, like: Wording) -> list[Wording]:
-    """The commands of 0.6 did not store their wordings. If one has run this file, its first line shows its prompt."""
+async def _inferred_wordings(client: Client, state: BatchState, file: BatchFile) -> list[Wording]:
+    """0.6 did not store its wordings. If it has run this file with a prompt, the batch's first line shows that."""
+    templates = file.wording.templates.model_copy(update={"id": None})
+    without_prompt = Wording(templates=templates)
     if not state.settings.refuse_duplicates:
-        return []
-    prompt = (await load_batch(client, state.id, JobItemRow.position == 0)).items[0].line.text
-    for field, value in file.first_values.items():
-        if value not in prompt:
-            return []
+        return [without_prompt]
+    line = (await load_batch(client, state.id, JobItemRow.position == 0)).items[0].line
+    cells = next((row.cells for row in file.sheet.rows if row.number == line.number), ())
+    values = dict(zip(map(field_name, file.sheet.header), cells, strict=False))
+    prompt = line.text
+    for field in dict.fromkeys(fields_in([file.wording.text])):
+        value = str(values.get(field, "")).strip()
+        if not value or value not in prompt:
+            return [without_prompt]
         prompt = prompt.replace(value, f"{{{field}}}", 1)
-    return [like.model_copy(update={"prompt": prompt})]
+    return [without_prompt, Wording(prompt=prompt, templates=templates)]

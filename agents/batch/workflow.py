@@ -17,7 +17,7 @@ from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedErro
 from countermand.agents.batch.dispatch import DISPATCH, DispatchedLine, DispatchRequest, DispatchResponse
 from countermand.agents.batch.outcomes import LineOutcome, line_outcome_of
 from countermand.agents.batch.store import BatchNotFound
-from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnResult, result_of_turn
+from countermand.agents.chat.turn_io import LINE_WAITS, THE_MODEL, BatchLineWait, TurnResult, result_of_turn
 from countermand.agents.chat.workflows.graph_turn import start_saga
 from countermand.saga.model.ids import BATCH_TYPE
 from countermand.saga.model.local_activities import run_local_activity
@@ -49,6 +49,7 @@ class BatchWorkflow:
         self._ended_in_run = 0
         self._has_news = True
         self._has_command = True
+        self._quota_error = ""
 
     @workflow.run
     async def run(self, batch_id: str) -> None:
@@ -79,8 +80,9 @@ class BatchWorkflow:
 
     @workflow.signal(name=LINE_WAITS)
     def line_waits(self, saga: str, wait: BatchLineWait | None) -> None:
-        """Record that a line waits, which frees its concurrency slot. None ends the wait."""
+        """Record that a line waits, which may free its concurrency slot. None ends the wait."""
         self._waits[saga] = wait
+        self._quota_error = wait.quota_error if wait else ""
         self._has_news = True
 
     @workflow.query(name="countermand.waits")
@@ -89,13 +91,19 @@ class BatchWorkflow:
         return {saga: wait for saga in self._followed if (wait := self._waits[saga])}
 
     async def _dispatch(self, batch_id: str) -> DispatchResponse:
+        waits = self.waits()
+        in_slots = [waits.get(saga) for saga in self._followed if saga not in waits or waits[saga].message == THE_MODEL]
+        # Only a new refusal counts. A command may have resumed the batch before its lines have tried again.
+        is_out_of_quota = not self._has_command and all(wait and wait.quota_error for wait in in_slots)
         request = DispatchRequest(
             batch=batch_id,
             followed=self._followed,
-            waiting=len(self.waits()),
+            waiting=len(self._followed) - len(in_slots),
             ended=self._unreported,
             after_command=self._has_command,
+            quota_error=self._quota_error if is_out_of_quota else "",
         )
+        self._quota_error = ""
         self._unreported = {}
         self._has_news = False
         self._has_command = False

@@ -231,12 +231,17 @@ async def notice_for(turn: TurnInput, report: SagaReport) -> AIMessage:
 # A line signals the batch workflow while it waits, so that another line can use its concurrency slot.
 
 
+THE_MODEL = "the model"
+"""A line that waits for this keeps its slot, because the next line would only wait too."""
+
+
 class BatchLineWait(FrozenModel):
     """What a batch line waits for, such as an approval, a provider or its model, and until when."""
 
     message: str
     deadline: datetime
     is_approval: bool = Field(default=False, exclude_if=not_)
+    quota_error: str = Field(default="", exclude_if=not_, description="If the model's quota seems to be used up.")
 
 
 def wait_of(saga: SagaExecutor, approvals: Sequence[ApprovalRequest]) -> BatchLineWait | None:

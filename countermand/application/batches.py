@@ -1,6 +1,5 @@
 """Validates and runs the batches of ``Countermand.run_batch``."""
 
-import io
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -9,40 +8,38 @@ from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict
-from countermand.agents.batch.batch_file import BatchInvalid, LineTemplates, read_batch
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.batch_file import BatchFile, read_batch
+from countermand.agents.batch.lines import BatchInvalid, BatchLine
 from countermand.agents.batch.report import BatchLineResult, read_failures, read_line
+from countermand.agents.batch.sheets import MAX_FILE_BYTES
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.store import ALL
+from countermand.agents.batch.templates import Wording
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.types import JsonObject, Principal
 
 
 def read_lines(
-    given: Iterable[str | JsonObject] | Path,
-    templates: LineTemplates,
-    graph: ServedGraph,
-    principal: Principal,
-) -> Sequence[BatchLine]:
+    given: Iterable[str | JsonObject] | Path, wording: Wording, graph: ServedGraph, principal: Principal
+) -> BatchFile:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid."""
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
+    wording.templates.check_for(graph)
     if isinstance(given, Path):
         name = given.name
-        content = given.read_bytes()
+        with given.open("rb") as source:
+            content = source.read(MAX_FILE_BYTES + 1)
     else:
         # A list is written as a JSONL file, so that one parser checks both.
         records = [{"text": line} if isinstance(line, str) else line for line in given]
         name = "lines"
         content = "\n".join(map(json.dumps, records)).encode()
 
-    batch = read_batch(io.BytesIO(content), name=name, templates=templates)
-    batch = batch.with_valid_contexts(graph, principal)
-    if batch.bad:
-        first = batch.bad[0]
-        raise BatchInvalid(f"{name}:{first.number}: {first.field}: {first.reason}; nothing was started")
-    return batch.lines
+    file = read_batch(content, wording, name=name).with_valid_contexts(graph, principal)
+    file.require_all_valid()
+    return file
 
 
 async def wait_for_results(client: Client, batch_id: str, lines: Sequence[BatchLine]) -> list[BatchLineResult]:

@@ -483,7 +483,10 @@ class Countermand:
         stop_after_failures: int | None = None,
         retry_failed: bool = False,
         retry_revoked: bool = False,
+        again: bool = False,
         principal: Principal = ANONYMOUS,
+        prompt: str | None = None,
+        id: str | None = None,  # noqa: A002 - as the command's option
         user: str | None = None,
         configurable: Mapping[str, str] | None = None,
         context: Mapping[str, str] | None = None,
@@ -500,13 +503,17 @@ class Countermand:
                 a row as run at once, and at least five, have failed for one reason.
             retry_failed: In a repeated call, run the lines again that were rolled back or had no effect.
             retry_revoked: In a repeated call, run the lines again that were revoked.
+            again: Also run the lines that another batch of the tenant has run.
             principal: Who starts the batch. Its lines act for that user too, unless ``user`` is given.
-            user: Gives each line a user of its own. This is a template that names fields, as in ``"{customer}"``.
+            prompt: Makes each request. This is a template that names fields, as in ``"Refund order {Order No}"``.
+            id: Such a template for each line's id.
+            user: Such a template for a user of each line's own, as in ``"{customer}"``.
             configurable: Such templates for the values of each line's ``config["configurable"]``.
             context: Such templates for the fields of each line's runtime context.
 
         Raises:
-            CountermandError: A line is invalid, so that none was run; or the batch was cancelled, or has paused.
+            CountermandError: A line is invalid or has run in another batch, so that none was run; or the batch was
+                cancelled, or has paused.
             IdempotencyError: The principal has used the key for other lines.
 
         Example::
@@ -516,15 +523,17 @@ class Countermand:
                 print(line.number, line.ending, line.text)
         """
         from countermand.agents.batch import client as batches
-        from countermand.agents.batch.batch_file import LineTemplates
+        from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
+        from countermand.agents.batch.launch import start_file
         from countermand.agents.batch.state import BatchSettings, FailureThreshold, outcomes_to_retry
+        from countermand.agents.batch.templates import LineTemplates, Wording
         from countermand.application.batches import read_lines, wait_for_results
         from countermand.runtime.client import options_of
 
         chosen_model = self._checked_model(graph, model)
-        templates = LineTemplates(user=user, configurable=configurable or {}, context=context or {})
-        templates.check_for(graph)
-        checked = read_lines(lines, templates, graph, principal)
+        templates = LineTemplates(id=id, user=user, configurable=configurable or {}, context=context or {})
+        file = read_lines(lines, Wording(prompt=prompt, templates=templates), graph, principal)
+        checked = file.lines
         if not graph.takes_model and any(line.model for line in checked):
             raise CountermandError(f"the graph {graph.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
@@ -543,7 +552,11 @@ class Countermand:
             batch_id = await batches.batch_of_request(
                 client, key, checked, application=self.task_queue, graph=graph.name, principal=principal
             )
-            await batches.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
+            try:
+                await start_file(client, batch_id, file, settings, task_queue=queue, retry=retry, again=again)
+            except DuplicateLines as duplicates:
+                advice = "remove them, give them new ids, or pass again=True; nothing was started"
+                raise BatchConflict(f"{duplicates}: {advice}") from duplicates
             return await wait_for_results(client, batch_id, checked)
 
     async def arevoke(

@@ -2,10 +2,12 @@
 
 import re
 
-_BEFORE_FORMULA = re.compile(
-    r'(?:^|[,;|"\t\r\n])[^\S\t\r\n]*+'
-    r"(?=[=+\-@\uff1d\uff0b\uff0d\uff20])"  # Spreadsheets also accept the full-width characters.
-)
+_START_OF_CELL = r'(?:^|[,;|"\t\r\n])[^\S\t\r\n]*+'
+# Spreadsheets also accept the full-width characters. The text's own apostrophes get one more, to be told from ours.
+_FORMULA = r"(?='*+[=+\-@\uff1d\uff0b\uff0d\uff20])"
+
+_BEFORE_FORMULA = re.compile(_START_OF_CELL + _FORMULA)
+_OUR_APOSTROPHE = re.compile(f"({_START_OF_CELL})'{_FORMULA}")
 
 
 def without_formulas(text: str) -> str:
@@ -17,3 +19,8 @@ def without_formulas(text: str) -> str:
     text = _BEFORE_FORMULA.sub(r"\g<0>'", text)
     # A spreadsheet may also take a cell that begins with a tab or a carriage return for a formula.
     return f"'{text}" if text.startswith(("\t", "\r")) else text
+
+
+def with_formulas(text: str) -> str:
+    """Reverse ``without_formulas``, for a text that begins with neither a tab nor a carriage return."""
+    return _OUR_APOSTROPHE.sub(r"\1", text)

@@ -1,6 +1,5 @@
 """What is fuzzed. A target takes any bytes, and raises only if it has found a fault."""
 
-import io
 import json
 import zlib
 from collections.abc import Callable, Sequence
@@ -10,7 +9,9 @@ from dataclasses import dataclass
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import JsonValue
 
-from countermand.agents.batch.batch_file import BatchInvalid, read_batch
+from countermand.agents.batch.batch_file import read_batch
+from countermand.agents.batch.lines import BatchInvalid
+from countermand.agents.batch.templates import Wording
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.model.csv_escaping import without_formulas
 from countermand.saga.model.exception_formatting import as_one_line
@@ -98,7 +99,8 @@ def read_batch_file(data: bytes) -> None:
     name, encoding, prompt = _READINGS[data[0] % len(_READINGS)]
     with suppress(BatchInvalid):
         # The page and the workflow get it as JSON.
-        read_batch(io.BytesIO(data[1:]), name=name, encoding=encoding, prompt=prompt).model_dump_json()
+        for line in read_batch(data[1:], Wording(prompt=prompt), name=name, encoding=encoding).lines:
+            line.model_dump_json()
 
 
 _PLACE = StorageLocation("acme", "context", ("chat-1", 3))

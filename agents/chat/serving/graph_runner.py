@@ -18,6 +18,7 @@ from contextvars import Context
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
+from http import HTTPStatus
 from typing import Any, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -54,7 +55,13 @@ from countermand.agents.chat.store import CHANGED_OUTSIDE, EXPIRED, TEXT, Conver
 from countermand.agents.chat.transcript import user_message, with_files
 from countermand.agents.chat.turn_io import ThreadState
 from countermand.agents.chat.workflows.graph_turn import GraphTurn, transaction_of
-from countermand.agents.chat.workflows.run_io import MODEL_OUTAGE, GraphRunInput, GraphRunOutput, RunWaitConditions
+from countermand.agents.chat.workflows.run_io import (
+    MODEL_OUTAGE,
+    TOO_MANY_REQUESTS,
+    GraphRunInput,
+    GraphRunOutput,
+    RunWaitConditions,
+)
 from countermand.agents.langgraph.internals import AnyGraph, pending_interrupts
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_tools
@@ -73,8 +80,10 @@ from countermand.cache.values import CachedCheckpoint
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.serialization import well_formed
-from countermand.saga.pipeline.http_and_network_errors import retry_after_of
+from countermand.saga.pipeline.http_and_network_errors import retry_after_of, status_of
 from countermand.tools import name_index
 
 _DESCRIBE_TIMEOUT = timedelta(seconds=30)
@@ -381,8 +390,10 @@ class _ServedGraphRun:
         await asyncio.to_thread(self._served.flush_checkpoints)
 
         if error is not None and self._served.failed_by_outage:
+            refusal = f"{TOO_MANY_REQUESTS}: {masked_for_log(as_one_line(error))}"
+            is_refused = any(status_of(each) == HTTPStatus.TOO_MANY_REQUESTS for each in self._served.model_outages)
             raise ApplicationError(
-                "the model is unavailable",
+                refusal if is_refused else "the model is unavailable",
                 type=MODEL_OUTAGE,
                 next_retry_delay=retry_after_of(error),
                 category=ApplicationErrorCategory.BENIGN,

@@ -29,6 +29,7 @@ from temporalio.exceptions import ActivityError
 from typing_extensions import override
 
 from countermand.agents.chat.turn_io import (
+    THE_MODEL,
     BatchLineWait,
     TurnInput,
     TurnResult,
@@ -41,6 +42,7 @@ from countermand.agents.chat.workflows.run_io import (
     INTERRUPT,
     LONGEST_RUN,
     MODEL_OUTAGE,
+    TOO_MANY_REQUESTS,
     GraphRunInput,
     GraphRunOutput,
     InterruptApprovalArgs,
@@ -99,17 +101,23 @@ TURN_DECIDED = "countermand.turn_decided"
 """The signal to a session, with the number of a turn whose saga has ended or has an answer. 0 is only a ping."""
 
 
+_RATE_LIMIT_WINDOW = timedelta(minutes=1)
+"""Providers count their rate limits by the minute. One that refuses for longer has run out of quota."""
+
+
 @dataclass
 class _ModelOutage:
     """A series of runs whose model was unavailable.
 
     Attributes:
         steps: How many steps the saga had. With another step, the model has responded, and a new series begins.
+        began: When the first of them has failed.
         deadline: After this time, one more run is started.
         retries: How many runs have been started since the first failure.
     """
 
     steps: int
+    began: datetime
     deadline: datetime
     retries: int = 0
 
@@ -281,7 +289,7 @@ class GraphTurn(ApplicationSaga):
                     # The run has not begun its graph, so the next gets the same input, and this counts as no loss.
                     continue
                 if output.error_type == MODEL_OUTAGE:
-                    await self._wait_for_model(output.retry_after)
+                    await self._wait_for_model(output)
                 else:
                     losses += 1
                     if losses == MAX_LOSSES or output.is_final:
@@ -335,19 +343,21 @@ class GraphTurn(ApplicationSaga):
         workflow.upsert_memo({HELD: ""})
         return not self._is_over()
 
-    async def _wait_for_model(self, retry_after: timedelta | None) -> None:
+    async def _wait_for_model(self, failure: RunFailure) -> None:
         """Pause before the run that follows an outage of the model."""
         timeout = self._saga.options.recovery_time
         if self._outage is None or self._outage.steps != len(self._saga.steps):
             allowed = timeout_past_pivot(timeout) if self._saga.pivoted else timeout
-            self._outage = _ModelOutage(len(self._saga.steps), workflow.now() + allowed)
+            self._outage = _ModelOutage(len(self._saga.steps), workflow.now(), workflow.now() + allowed)
             workflow_logger.warning(
                 "saga %s waits for its model until %s", self._saga.id, as_time(self._outage.deadline)
             )
         outage = self._outage
-        pause = retry_after or backoff(outage.retries, timeout)
+        pause = failure.retry_after or backoff(outage.retries, timeout)
         outage.retries += 1
-        self._model_wait = BatchLineWait(message="the model", deadline=outage.deadline)
+        is_lasting = workflow.now() + pause - outage.began > _RATE_LIMIT_WINDOW
+        quota_error = failure.message if is_lasting and failure.message.startswith(TOO_MANY_REQUESTS) else ""
+        self._model_wait = BatchLineWait(message=THE_MODEL, deadline=outage.deadline, quota_error=quota_error)
         await wait_until(self._is_over, within=min(pause, outage.deadline - workflow.now()), summary="the model")
         self._model_wait = None
 

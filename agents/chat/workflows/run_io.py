@@ -19,6 +19,9 @@ from countermand.saga.policy.limits import SessionPolicyState
 MODEL_OUTAGE = "ModelOutage"
 """The failure of a run whose model is unavailable. Its saga is still open."""
 
+TOO_MANY_REQUESTS = "the model's provider refuses every request with HTTP 429"
+"""Begins the message of such a failure if a rate limit or a quota is its cause."""
+
 INTERRUPT = "interrupt"
 """The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
 

@@ -20,7 +20,6 @@ from rich.segment import Segment
 from typing_extensions import override
 
 from countermand.cli.terminal.interruption import read_answer
-from countermand.saga.model.csv_escaping import without_formulas
 
 if TYPE_CHECKING:  # keeps --help fast
     from collections.abc import Iterable
@@ -261,11 +260,6 @@ def one_line(text: str) -> str:
 def in_json(document: str) -> str:
     """JSON text with the control characters that JSON allows in strings replaced by JSON escapes."""
     return _CONTROL_CHARACTERS.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
-
-
-def csv_cell(text: str) -> str:
-    """The text as a CSV cell, without control characters and formulas."""
-    return without_formulas(visible(text))
 
 
 def _escape(match: re.Match[str]) -> str:

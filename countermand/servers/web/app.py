@@ -139,6 +139,7 @@ ENDPOINTS = (
     guarded(
         "POST /api/batches/check", Permission.OPERATE, uploads.BatchUpload, uploads.check, max_bytes=uploads.MAX_BYTES
     ),
+    guarded("GET /api/batches/{batch}/{form}", Permission.INSPECT, uploads.ResultInput, uploads.result),
     guarded("POST /api/batches", Permission.OPERATE, uploads.BatchUpload, uploads.start, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/faults", Permission.OPERATE, actions.FaultSwitchInput, actions.switch_fault),
     guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent),

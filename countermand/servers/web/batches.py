@@ -98,7 +98,9 @@ def _status(status: BatchStatus) -> JsonObject:
     states: JsonObject = {state.value: count for state, count in status.states.items()}
     return {
         "id": status.id,
+        "title": status.title or status.id,
         "lines": status.lines,
+        "invalid": status.invalid,
         "ended": status.ended,
         "running": status.running,
         "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],

@@ -1,86 +1,99 @@
 """Batch files from the page: checked first, then started.
 
-A tenant's batch is identified by its file's name. So a file that is uploaded again, also with corrections or by a
-colleague, runs only the lines that have not had their effects. Under another name, it is refused. If the request has
-an ``Idempotency-Key``, that key identifies the batch instead.
+As on the command line, a batch is identified by its file's name and requests. So the same file runs only the lines
+that have not had their effects. Another file is another batch, unless it is a batch's result, or the user chooses the
+batch that it corrects. If the request has an ``Idempotency-Key``, that key identifies the batch instead.
 """
 
 import asyncio
-import hashlib
-import io
-import re
-from pathlib import PurePath
+from typing import Annotated, Literal
 
-from pydantic import Field, JsonValue
+from pydantic import Base64Bytes, Field, JsonValue
+from starlette.responses import JSONResponse, Response
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
-from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, Wording, read_batch
+from countermand.agents.batch.batch_file import BatchFile, InvalidValue, read_batch
+from countermand.agents.batch.launch import default_batch_id, start_file
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.result_sheet import as_csv, as_xlsx, read_result_sheet
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.store import BatchNotFound, load_batch
+from countermand.agents.batch.templates import LineTemplates, Wording
+from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records.jobs import ownership_of_batch
 from countermand.servers.access.users import MESSAGE_COST, Permission
-from countermand.servers.web.endpoints import key_of
+from countermand.servers.web.endpoints import BatchRefInput, Name, key_of
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 
 MAX_BYTES = 8 * 2**20
 _SHOWN = 20
 
+_Template = Annotated[str, Field(max_length=MAX_TEXT)]
+
 
 class BatchUpload(FrozenModel):
-    """A file of JSON lines or CSV."""
+    """A file, as text in ``content`` or as ``base64``. The other fields are like the options of ``batch run``."""
 
     name: str = Field(min_length=1, max_length=255)
-    content: str
+    content: str = ""
+    base64: Base64Bytes = b""
+    prompt: _Template | None = None
+    id: _Template | None = None
+    batch: Name | None = None
+    again: bool = False
+
+
+class ResultInput(BatchRefInput):
+    """A batch's result sheet in one format."""
+
+    form: Literal["csv", "xlsx"]
 
 
 async def check(call: RequestContext, upload: BatchUpload) -> JsonValue:
     """Validate a batch file and return a preview of its lines and problems. Nothing is started."""
-    batch = await _read(call, upload)
-    batch_id = await _batch_id(call, upload, batch)
+    file = await _read(call, upload)
+    batch_id = await _batch_id(call, upload, file)
     return {
         "batch": batch_id,
         "known": await ownership_of_batch(call.site.client, batch_id) is not None,
-        "lines": len(batch.lines),
-        "first": [{"number": line.number, "text": line.text} for line in batch.lines[:_SHOWN]],
-        "invalid": len({line.number for line in batch.bad}),
-        "problems": [as_json(line) for line in batch.bad[:_SHOWN]],
+        "lines": len(file.valid),
+        "first": [{"number": line.number, "text": line.text} for line in file.valid[:_SHOWN]],
+        "invalid": len(file.bad),
+        "problems": [as_json(line) for line in file.bad[:_SHOWN]],
     }
 
 
-async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
+async def start(call: RequestContext, upload: BatchUpload) -> JsonValue | Response:
     """Run the file with the server's graph and model, unless any of its lines is invalid."""
-    batch = await _read(call, upload)
-    if batch.bad:
-        first = batch.bad[0]
-        raise BatchInvalid(f"{upload.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
-
-    chat = call.site.template
-    batch_id = await _batch_id(call, upload, batch)
-    # A batch that does not exist yet will be this user's.
-    owner = await ownership_of_batch(chat.client, batch_id) or Ownership.of(call.user.principal)
-    call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
+    file = await _read(call, upload)
+    file.require_all_valid()
+    batch_id = await _batch_id(call, upload, file)
     await check_policy(call, batch_id)
 
+    chat = call.site.template
     settings = BatchSettings(
-        model=chat.model,
-        graph=chat.graph,
-        principal=call.user.principal,
-        options=chat.options,
-        refuse_duplicates=not key_of(call),
-        wordings=(Wording(),),
+        model=chat.model, graph=chat.graph, principal=call.user.principal, options=chat.options, title=upload.name
     )
     queue = batches.queue_of_batches(chat.task_queue)
     try:
-        started = await batches.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
+        started = await start_file(chat.client, batch_id, file, settings, task_queue=queue, again=upload.again)
     except DuplicateLines as duplicates:
-        raise BatchConflict(
-            f"{upload.name}: {duplicates}: remove them, or give them new ids to run them again; nothing was started"
-        ) from duplicates
+        # The page offers to continue that batch.
+        error = {"message": f"{upload.name}: {duplicates}; nothing was started", "batch": duplicates.batch}
+        return JSONResponse({"error": error}, status_code=409)
     return {"batch": batch_id, "started": started}
+
+
+async def result(call: RequestContext, given: ResultInput) -> Response:
+    """Download the user's own sheet, with each row's result."""
+    rows = await read_result_sheet(call.site.client, given.batch)
+    content = await asyncio.to_thread(as_csv if given.form == "csv" else as_xlsx, rows)
+    disposition = f'attachment; filename="{given.batch}.{given.form}"'
+    return Response(content, media_type="application/octet-stream", headers={"content-disposition": disposition})
 
 
 async def check_policy(call: RequestContext, batch_id: str) -> None:
@@ -99,36 +112,38 @@ async def check_policy(call: RequestContext, batch_id: str) -> None:
         )
 
 
-async def _read(call: RequestContext, upload: BatchUpload) -> ParsedBatchFile:
-    """Parse an uploaded file. Unlike on the command line, a line may choose neither its model nor its attempts."""
+async def _read(call: RequestContext, upload: BatchUpload) -> BatchFile:
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
-    file = io.BytesIO(upload.content.encode())
-    batch = await asyncio.to_thread(read_batch, file, name=upload.name)
-
-    bad = list(batch.bad)
-    reason = "the server chooses it: remove this field"
-    for line in batch.lines:
-        if line.model is not None:
-            bad.append(InvalidBatchLine(number=line.number, field="model", reason=reason))
-        if line.max_attempts is not None:
-            bad.append(InvalidBatchLine(number=line.number, field="max_attempts", reason=reason))
-    bad.sort(key=lambda line: line.number)
-    return ParsedBatchFile(lines=batch.lines, bad=tuple(bad))
+    wording = Wording(prompt=upload.prompt, templates=LineTemplates(id=upload.id))
+    content = upload.base64 or upload.content.encode()
+    file = await asyncio.to_thread(read_batch, content, wording, name=upload.name)
+    return file.checked(_check_no_options)
 
 
-async def _batch_id(call: RequestContext, upload: BatchUpload, batch: ParsedBatchFile) -> str:
-    """Return the id of an upload's batch: by the request's idempotency key, or else by its tenant and file name."""
+def _check_no_options(line: BatchLine) -> None:
+    """Unlike on the command line, a line may choose neither its model nor its attempts."""
+    for field, value in ("model", line.model), ("max_attempts", line.max_attempts):
+        if value is not None:
+            raise InvalidValue(field, "the server chooses it: remove this field")
+
+
+async def _batch_id(call: RequestContext, upload: BatchUpload, file: BatchFile) -> str:
+    """Return the id of an upload's batch. Raises ``RequestDenied`` unless the user may operate that batch."""
+    chat = call.site.template
+    if named := upload.batch or file.result_of:
+        await BatchRefInput(batch=named).check(call, Permission.OPERATE)
+        return named
     if key := key_of(call):
-        chat = call.site.template
         return await batches.batch_of_request(
             chat.client,
             key,
-            batch.lines,
+            file.lines,
             application=chat.task_queue,
             graph=chat.graph.name,
             principal=call.user.principal,
         )
-    # The stem is for readers, and the digest keeps tenants apart. Together they fit an id of 64 characters.
-    stem = re.sub(r"[^A-Za-z0-9_-]+", "-", PurePath(upload.name).stem)[:39]
-    digest = hashlib.sha256(f"{call.user.tenant}/{upload.name}".encode()).hexdigest()[:24]
-    return f"{stem}-{digest}"
+    batch_id = default_batch_id(file, call.user.tenant)
+    # A batch that does not exist yet will be this user's.
+    owner = await ownership_of_batch(chat.client, batch_id) or Ownership.of(call.user.principal)
+    call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
+    return batch_id

@@ -93,7 +93,7 @@ async def test_each_item_is_booked_once(sagas: Countermand, team: Any, approval:
 async def test_a_served_team_books_each_item_once(sagas: Countermand, team: Any) -> None:
     desk = Desk()
 
-    await sagas.arun_batch(["A trip"], graph=sagas.serve(team(desk).compile(), name=team.__name__))
+    await sagas.arun_batch(["A trip"], graph=sagas.serve(team(desk).compile(), name=team.__name__), again=True)
 
     assert sorted(desk.made) == desk.booked == ["flight", "hotel"]
 

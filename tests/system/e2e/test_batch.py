@@ -36,7 +36,7 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
     assert [(one["tool"], one["lines"]) for one in summary["failures"]] == [("authorize_payment", 1)]
     bad = [one["bad"] for one in printed if "bad" in one]
     ended = [BatchLineResult.model_validate(one) for one in printed if "bad" not in one]
-    assert {(one["number"], one["field"]) for one in bad} >= {(3, "plan"), (3, "text")}
+    assert [(one["number"], one["field"]) for one in bad] == [(3, "text")]
     assert sorted((one.id, one.saga.state) for one in ended) == [
         ("a", SagaState.COMMITTED),
         ("b", SagaState.COMPENSATED),
@@ -66,7 +66,7 @@ async def test_an_invalid_line_is_a_usage_error_and_with_strict_no_line_runs(
 ) -> None:
     strict = await commands.run("batch", "run", "-", "--batch", batch, "--strict", piped=order(batch, "a") + BAD)
     assert strict.code == 2
-    assert "-:2: plan: unknown field: use id, text, model, max_attempts" in strict.err
+    assert "-:2: text: the cell is empty" in strict.err
     assert "error: -: 1 invalid line, see above: nothing was done" in strict.err
     assert not await embedded_world.ledger()
 

@@ -300,7 +300,7 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
     client = await sagas.client()
     async with Worker(client, task_queue=how, workflows=[PlannedSaga]):
         told.append(await client.execute_workflow(PlannedSaga.run, plan, id=f"own-{how}", task_queue=how))
-    told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_clerk))
+    told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_clerk, again=True))
     return told
 
 

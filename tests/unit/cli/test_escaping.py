@@ -17,10 +17,11 @@ from rich.text import Text
 
 from countermand.agents.batch.report import BatchReport, BatchReportLine, FailureGroup, OutcomeTotals
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.cli.commands.batch.report import as_csv, as_html
+from countermand.cli.commands.batch.report import as_html
 from countermand.cli.commands.chat.display import show_answer
-from countermand.cli.terminal.console import MAX_LINE, csv_cell, in_json, one_line, print_json, stderr, stdout, visible
+from countermand.cli.terminal.console import MAX_LINE, in_json, one_line, print_json, stderr, stdout, visible
 from countermand.cli.terminal.streams import log_to_stderr
+from countermand.saga.model.csv_escaping import with_formulas, without_formulas
 from countermand.saga.model.reports import CauseKind, Residual, RollbackCause
 
 HOSTILE = "\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
@@ -60,15 +61,20 @@ def test_escaped_json_has_the_same_value(value: dict[str, str]) -> None:
 
 @given(st.text(alphabet='a1=+-@,;|"\t\r\n '))
 def test_no_cell_is_a_formula_at_whichever_separator_a_row_is_split(text: str) -> None:
-    csv.writer(report := io.StringIO()).writerow([1, csv_cell(text)])
+    csv.writer(report := io.StringIO()).writerow([1, without_formulas(text)])
 
     for separator in ",;\t|":
         rows = csv.reader(io.StringIO(report.getvalue(), newline=""), delimiter=separator)
         assert [cell for row in rows for cell in row if cell.lstrip().startswith(("=", "+", "-", "@"))] == []
 
 
+@given(st.text(alphabet="a'=-,;\" \n"))
+def test_an_escaped_cell_is_read_back_as_it_was(text: str) -> None:
+    assert with_formulas(without_formulas(text)) == text
+
+
 def test_a_cell_without_a_formula_is_unchanged() -> None:
-    assert csv_cell("ada@example.com; eu-west, a=1") == "ada@example.com; eu-west, a=1"
+    assert without_formulas("ada@example.com; eu-west, a=1") == "ada@example.com; eu-west, a=1"
 
 
 def test_a_long_message_becomes_one_line_of_limited_length() -> None:
@@ -141,16 +147,10 @@ REPORT = BatchReport(
 )
 
 
-def test_reports_are_safe_for_browsers_and_spreadsheets() -> None:
+def test_a_report_is_safe_for_browsers() -> None:
     page = as_html(REPORT)
     assert control_characters(page) == ""
     assert "\\u202eevil" in page
-
-    (_, row) = csv.reader(io.StringIO(as_csv(REPORT)))
-    assert control_characters("".join(row)).strip("\t") == ""
-    assert "'=2+5" in row[-3]
-    assert row[-2] == "'\t'=cmd|' /C calc'!A0"
-    assert row[0] == "1"
 
 
 @pytest.mark.parametrize("screen", [Screen, io.StringIO])

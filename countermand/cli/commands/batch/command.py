@@ -1,16 +1,15 @@
 """``countermand batch``: run a batch file, one saga per line."""
 
 import asyncio
-import io
 import re
 import sys
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 from cyclopts import App, Parameter
 from rich.text import Text
@@ -18,23 +17,13 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import (
-    STANDARD_INPUT,
-    BatchConflict,
-    DuplicateLines,
-    LinesAlreadyExecuted,
-    default_batch_id,
-)
-from countermand.agents.batch.batch_file import (
-    MAX_FILE_BYTES,
-    BatchInvalid,
-    InvalidBatchLine,
-    LineTemplates,
-    ParsedBatchFile,
-    Wording,
-    read_batch,
-)
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, LinesAlreadyExecuted
+from countermand.agents.batch.batch_file import BatchFile, read_batch
+from countermand.agents.batch.launch import STANDARD_INPUT, default_batch_id, start_file
+from countermand.agents.batch.lines import BatchInvalid, InvalidBatchLine
 from countermand.agents.batch.report import read_failures, read_line, read_report
+from countermand.agents.batch.result_sheet import as_csv, as_xlsx, read_result_sheet
+from countermand.agents.batch.sheets import MAX_FILE_BYTES
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.state import (
     MAX_CONCURRENCY,
@@ -45,13 +34,12 @@ from countermand.agents.batch.state import (
     outcomes_to_retry,
 )
 from countermand.agents.batch.store import load_batch
-from countermand.agents.batch.wordings import with_known_rows
+from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import (
     MAX_REASONS,
     BatchProgressDisplay,
-    as_csv,
     as_html,
     failure_lines,
     next_steps,
@@ -80,6 +68,7 @@ from countermand.cli.terminal.console import (
     print_json,
     stderr,
     stdout,
+    visible,
     worst,
 )
 from countermand.cli.terminal.interruption import exit_requested
@@ -95,9 +84,12 @@ batch_commands.command(serve, show=False)
 _SAMPLED_LINES = 5
 """How many running lines are examined to find out whether a batch lacks a worker."""
 
+_SHOWN_REQUESTS = 3
+
 _SLOW_AFTER = 3.0
 """Seconds after which work is announced where no spinner can be shown."""
 
+ReportFormat = Literal["json", "csv", "xlsx", "html"]
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch run'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
 
@@ -142,11 +134,12 @@ class RunOptions:
 @Parameter(name="*", group="Each line")
 @dataclass(frozen=True, kw_only=True)
 class LineOptions:
-    """The options that make a line's request, its user and its configuration of its fields."""
+    """The options that make a line's request, its id, its user and its configuration of its fields."""
 
     prompt: Annotated[
         str | None, Parameter(help="Make each request of a line's fields, as in 'Refund order {order_id}'.")
     ] = None
+    id: Annotated[str | None, Parameter(help="Identify each line by its fields, as in '{Order No}'.")] = None
     user: Annotated[str | None, Parameter(help="Run each line for its own user, as in '{customer}'.")] = None
     configurable: Annotated[
         tuple[str, ...],
@@ -159,6 +152,7 @@ class LineOptions:
     def as_wording(self) -> Wording:
         """Parse the options. Raises ``CommandError`` for a value without its key."""
         templates = LineTemplates(
+            id=self.id,
             user=self.user,
             configurable=parse_assignments("--configurable", self.configurable),
             context=parse_assignments("--context", self.context),
@@ -168,17 +162,18 @@ class LineOptions:
 
 @batch_commands.command
 async def run(
-    file: Annotated[str, Parameter(help="JSONL or CSV file; - for standard input.", allow_leading_hyphen=True)],
+    file: Annotated[str, Parameter(help="XLSX, CSV or JSONL file; - for standard input.", allow_leading_hyphen=True)],
     /,
     *,
     batch: Annotated[
-        str | None, Parameter(help="The batch's id. Default: derived from the file's name and content.")
+        str | None, Parameter(help="The batch's id. Default: from the file's name and content; a result names its own.")
     ] = None,
     options: RunOptions = RunOptions(),
     each_line: LineOptions = LineOptions(),
-    encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
+    encoding: Annotated[str, Parameter(help="The encoding of a file that is not Unicode, such as cp1252.")] = "utf-8",
     again: Annotated[bool, Parameter(help="Run lines again that another batch has already executed.")] = False,
     strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
+    dry_run: Annotated[bool, Parameter(help="Only check the file, and show its first requests.")] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     graph: GraphChoice = None,
     json_output: Json = False,
@@ -194,13 +189,16 @@ async def run(
     workers = ExtraWorkers.checked(selected, graph, options.workers)
 
     with _showing_progress(f"checking {file}"):
-        parse = partial(_parse, file, _content_of(file), encoding)
-        read = _read(parse, wording, selected)
+        read = _read(file, encoding, wording, selected)
+    if dry_run or not json_output:
+        _show_first_requests(read, as_json=json_output)
     _report_invalid(file, read.bad, as_json=json_output)
-    if read.bad and (strict or not read.lines):
+    if read.bad and (strict or dry_run or not read.valid):
         raise _nothing_done(file, read.bad)
+    if dry_run:
+        return COMMITTED
 
-    name = checked_id("--batch", batch or default_batch_id(file, read.lines))
+    name = checked_id("--batch", batch or read.result_of or default_batch_id(read))
     batches.check_batch_id(name)
     owner = Principal(user=local_user())
     queue = batches.queue_of_batches(selected.task_queue)
@@ -212,12 +210,9 @@ async def run(
             graph_option=graph_option(graph),
             principal=owner,
             options=options_of(selected.settings),
-            refuse_duplicates=True,
-            wordings=(wording,),
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
-        lines = await with_known_rows(client, owner.tenant, read, wording, parse)
-        start = partial(batches.start, client, name, lines, settings, task_queue=queue, retry=options.retry)
+        start = partial(start_file, client, name, read, settings, task_queue=queue, retry=options.retry)
         storing = f"storing {len(read.lines):,} lines"
         async with watch.pausing_if_interrupted(settings):
             try:
@@ -296,7 +291,7 @@ async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
     """
     async with reading_client() as (client, _):
         now = await _print_status(client, batch, as_json=json_output)
-    return _exit_code(now.states, unfinished=now.lines - now.ended)
+    return _exit_code(now)
 
 
 @batch_commands.command
@@ -346,34 +341,43 @@ async def report(
     batch: BatchId,
     /,
     *,
-    form: Annotated[Literal["json", "csv", "html"], Parameter(name="--format", help="The report's format.")] = "json",
+    form: Annotated[
+        ReportFormat | None, Parameter(name="--format", help="Default: by the extension of --output, or else json.")
+    ] = None,
     output: Annotated[Path | None, Parameter(help="The file to write. Default: standard output.")] = None,
 ) -> int:
-    """Write a batch's report.
+    """Write a batch's report. As CSV or XLSX, it is your own sheet with each row's result.
 
-    Example: countermand batch report orders-1a2b3c4d --format html --output orders.html
+    Example: countermand batch report orders-1a2b3c4d --output result.xlsx
     """
-    async with reading_client() as (client, _):
-        batch_report = await read_report(client, batch)
+    by_suffix = output.suffix.lower().removeprefix(".") if output else ""
+    chosen = form or (by_suffix if by_suffix in get_args(ReportFormat) else "json")
+    if chosen == "xlsx" and output is None:
+        raise CommandError("a workbook needs a file: add --output result.xlsx", USAGE)
 
-    match form:
-        case "json":
-            written = in_json(batch_report.model_dump_json(indent=2)) + "\n"
-        case "csv":
-            written = as_csv(batch_report)
-        case "html":
-            written = as_html(batch_report)
+    async with reading_client() as (client, _):
+        match chosen:
+            case "csv":
+                written = as_csv(await read_result_sheet(client, batch))
+            case "xlsx":
+                written = as_xlsx(await read_result_sheet(client, batch))
+            case "html":
+                written = as_html(await read_report(client, batch)).encode()
+            case _:
+                written = (in_json((await read_report(client, batch)).model_dump_json(indent=2)) + "\n").encode()
+        now = await batches.status(client, batch)
 
     if output is None:
-        sys.stdout.write(written)
+        sys.stdout.write(visible(written.decode("utf-8-sig")))
     else:
-        output.write_text(written, "utf-8")
-    return _exit_code(batch_report.states, unfinished=batch_report.waiting)
+        output.write_bytes(written)
+    return _exit_code(now)
 
 
-def _exit_code(outcomes: Iterable[TurnOutcome], *, unfinished: int) -> int:
+def _exit_code(now: BatchStatus) -> int:
     """The exit code of a batch's worst line."""
-    return worst([*map(exit_code_of, outcomes), OPEN if unfinished else COMMITTED])
+    unfinished = OPEN if now.ended < now.lines else COMMITTED
+    return worst([*map(exit_code_of, now.states), unfinished, USAGE if now.invalid else COMMITTED])
 
 
 @dataclass(frozen=True)
@@ -462,7 +466,7 @@ class _BatchWatcher:
                 stderr().print(step, soft_wrap=True)
         elif failures:
             print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
-        return _exit_code(now.states, unfinished=now.lines - now.ended)
+        return _exit_code(now)
 
     def _prints(self, ended: EndedAttempt, batch: BatchSnapshot) -> bool:
         """JSON has every attempt. A canary shows only those that it has started."""
@@ -547,8 +551,7 @@ def _nothing_done(file: str, bad: Sequence[InvalidBatchLine]) -> CommandError:
 
 
 def _count(bad: Sequence[InvalidBatchLine]) -> str:
-    # A line is listed once for each of its problems.
-    return counted(len({line.number for line in bad}), "invalid line")
+    return counted(len(bad), "invalid line")
 
 
 def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool) -> None:
@@ -566,22 +569,30 @@ def _content_of(file: str) -> bytes:
             return source.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise CommandError(
-            f"{file}: {error.strerror}: use a JSONL or CSV file, or - for standard input", USAGE
+            f"{file}: {error.strerror}: use an XLSX, CSV or JSONL file, or - for standard input", USAGE
         ) from error
 
 
-def _parse(file: str, content: bytes, encoding: str, wording: Wording) -> ParsedBatchFile:
-    source = io.BytesIO(content)
-    return read_batch(source, name=file, encoding=encoding, prompt=wording.prompt, templates=wording.templates)
-
-
-def _read(parse: Callable[[Wording], ParsedBatchFile], wording: Wording, selected: SelectedGraph) -> ParsedBatchFile:
+def _read(file: str, encoding: str, wording: Wording, selected: SelectedGraph) -> BatchFile:
     try:
         wording.templates.check_for(selected.graph)
-        batch = parse(wording).with_valid_contexts(selected.graph, Principal(user=local_user()))
-        return batch.model_copy(update={"lines": selected.check_lines(batch.lines)})
+        read = read_batch(_content_of(file), wording, name=file, encoding=encoding)
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
+    read = read.with_valid_contexts(selected.graph, Principal(user=local_user()))
+    return replace(read, lines=selected.check_lines(read.lines))
+
+
+def _show_first_requests(file: BatchFile, *, as_json: bool) -> None:
+    """Let the user see what the rows have become."""
+    valid = file.valid
+    for line in valid[:_SHOWN_REQUESTS]:
+        if as_json:
+            print_json({"number": line.number, "id": line.shown_id, "request": line.text})
+        else:
+            stderr().print(one_line(f"{file.name}:{line.number}: {line.text}"), style="dim", soft_wrap=True)
+    if len(valid) > _SHOWN_REQUESTS and not as_json:
+        stderr().print(f"and {counted(len(valid) - _SHOWN_REQUESTS, 'other request')}", style="dim")
 
 
 def _stop_after(given: str | None) -> FailureThreshold | None:

@@ -1,8 +1,6 @@
-"""What a batch shows: its progress while it runs, and its report as CSV and HTML."""
+"""What a batch shows: its progress while it runs, and its report as HTML."""
 
-import csv
 import html
-import io
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from time import monotonic
@@ -14,13 +12,12 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.batch.outcomes import Amounts
+from countermand.agents.batch.outcomes import money
 from countermand.agents.batch.report import BatchReport, BatchReportLine, FailureGroup, OutcomeTotals
 from countermand.agents.batch.state import FAILED, BatchSettings, BatchStatus
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.cli.terminal.console import csv_cell, one_line, visible
+from countermand.cli.terminal.console import one_line, visible
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import ResidualStatus
 
 BINS = 20
@@ -55,11 +52,6 @@ td:has(.dot){white-space:nowrap}
 svg{width:100%;height:auto}svg text{font:12px system-ui,sans-serif;fill:currentColor}
 """
 
-_COLUMNS = (
-    "number", "id", "saga", "attempt", "state", "seconds", "taken", "returned", "currency", "tool", "cause",
-    "message", "residuals", "text", "said",
-)  # fmt: skip
-
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""
 
@@ -93,42 +85,7 @@ _STATE_LABELS = (
 )
 
 
-# A batch's report as CSV and as a self-contained HTML page without scripts.
-
-
-def as_csv(report: BatchReport) -> str:
-    """One row per line, or one for each currency of a line that has several; amounts in minor units."""
-    out = io.StringIO()
-    rows = csv.writer(out, lineterminator="\n")
-    rows.writerow(_COLUMNS)
-    for line in report.lines:
-        currencies = list(line.taken | line.returned) or [""]
-        for currency in currencies:
-            values = _csv_values(line, currency)
-            # Text is untrusted, and is escaped. Numbers remain numbers.
-            rows.writerow([csv_cell(value) if isinstance(value, str) else value for value in values])
-    return out.getvalue()
-
-
-def _csv_values(line: BatchReportLine, currency: str) -> list[object]:
-    """Return a line's values in the order of ``_COLUMNS``, with its amounts in one currency."""
-    return [
-        line.number,
-        line.id,
-        line.saga,
-        line.attempt,
-        line.state,
-        line.seconds,
-        line.taken.get(currency, 0),
-        line.returned.get(currency, 0),
-        currency,
-        line.tool,
-        line.cause.kind if line.cause else "",
-        line.cause.message if line.cause else "",
-        "; ".join(residual.message for residual in line.residuals),
-        line.text,
-        line.said,
-    ]
+# A batch's report as a self-contained HTML page without scripts.
 
 
 def as_html(report: BatchReport) -> str:
@@ -148,6 +105,8 @@ def as_html(report: BatchReport) -> str:
         _residuals(report.lines),
         "<h2>Lines that did not commit</h2>",
         _uncommitted(report.lines),
+        "<h2>Invalid lines</h2>",
+        _table(("line", "column", "reason"), [(line.number, line.field, line.reason) for line in report.invalid]),
     ]
     head = f'<meta charset="utf-8"><title>{title}</title><meta name="viewport" content="width=device-width">'
     body = "\n".join(parts)
@@ -156,7 +115,7 @@ def as_html(report: BatchReport) -> str:
 
 def _outcomes(report: BatchReport) -> str:
     """Return the HTML for the batch's size and time, and for the shares of its outcomes as a bar and as a table."""
-    total = report.total.lines + report.waiting
+    total = report.total.lines + report.waiting + len(report.invalid)
     when = ""
     if report.began and report.ended:
         took = str(report.ended - report.began).partition(".")[0]  # Without the microseconds.
@@ -172,6 +131,9 @@ def _outcomes(report: BatchReport) -> str:
     if report.waiting:
         segments.append(f'<div style="background:#8884;flex:{report.waiting}"></div>')
         rows.append(("unfinished", f"{report.waiting:,}", _share(report.waiting, total), "", "", ""))
+    if report.invalid:
+        segments.append(f'<div style="background:#b3261e80;flex:{len(report.invalid)}"></div>')
+        rows.append(("invalid", f"{len(report.invalid):,}", _share(len(report.invalid), total), "", "", ""))
     rows.append(("all", f"{total:,}", "", *_money_cells(report.total)))
 
     header = ["outcome", "lines", "share"]
@@ -415,6 +377,7 @@ def status_line(now: BatchStatus) -> str:
         f"{now.ended:,} of {now.lines:,} ended",
         _running(now),
         *(f"{now.states.get(label.state, 0):,} {label.name}" for label in _shown_states(now)),
+        *([f"{now.invalid:,} invalid"] if now.invalid else []),
         *_totals(now),
     ]
     if now.paused:
@@ -435,6 +398,8 @@ def next_steps(now: BatchStatus, settings: BatchSettings) -> list[str]:
         steps.append(f"To review the approvals: countermand approvals list --batch {now.id}")
     if now.states.keys() & {TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED}:
         steps.append(f"To see the agent's answers: countermand batch report {now.id}")
+    if now.invalid:
+        steps.append(f"To correct the invalid lines: countermand batch report {now.id} --output result.xlsx")
     if now.paused:
         steps.append(f"To continue: {resume}")
     if now.paused and now.states.keys() & FAILED:
@@ -460,8 +425,3 @@ def _failure_line(failures: FailureGroup) -> str:
     at_tool = f" at {failures.tool}" if failures.tool else ""
     reason = one_line(failures.message.removeprefix(f"{failures.tool}: "))
     return f"  {counted(failures.lines, 'line')} failed{at_tool}: {reason}"
-
-
-def money(amounts: Amounts) -> str:
-    """Amounts in major units, such as 185.00 USD."""
-    return " + ".join(in_major_units(amount, currency) for currency, amount in amounts.items()) or "nothing"

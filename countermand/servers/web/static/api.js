@@ -75,6 +75,6 @@ export async function get(path) {
 
 async function read(response) {
   const answer = await response.json().catch(() => ({ error: { message: `the server answered ${response.status}` } }));
-  if (!response.ok) throw Object.assign(new Error(answer.error.message), { status: response.status });
+  if (!response.ok) throw Object.assign(new Error(answer.error.message), answer.error, { status: response.status });
   return answer;
 }

@@ -30,8 +30,8 @@ export const batches = {
             h(
               "header",
               null,
-              h("h2", null, h("a", { href: `/batches/${one.id}` }, name(one.id))),
-              h("span", { class: "soft" }, phase(one)),
+              h("h2", null, h("a", { href: `/batches/${one.id}` }, one.title)),
+              h("span", { class: "soft" }, [one.title !== one.id && one.id, phase(one)].filter(Boolean).join(" · ")),
             ),
             progress(one),
           ),
@@ -40,11 +40,6 @@ export const batches = {
     ];
   },
 };
-
-// The id of an uploaded batch ends with a digest of its tenant.
-function name(batch) {
-  return batch.replace(/-[0-9a-f]{24}$/, "");
-}
 
 function phase(status) {
   if (status.cancelled) return "Cancelled";
@@ -83,6 +78,7 @@ function progress(status) {
             `${status.states[state].toLocaleString("en")} ${STATES[state][0].toLowerCase()}`,
           ),
       ),
+      status.invalid > 0 && h("span", { class: "bad" }, `${status.invalid.toLocaleString("en")} invalid`),
       status.running > 0 && h("span", { class: "do" }, `${status.running} running`),
     ),
   ];
@@ -106,8 +102,8 @@ export const batch = {
     lines.sort((one, other) => one.number - other.number);
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/batches" }, "Batches")),
-      h("div", { class: "head" }, h("h1", null, name(id)), status && h("span", { class: "badge calm" }, phase(status))),
-      status && [progress(status), controls(id, status), figures(status)],
+      h("div", { class: "head" }, h("h1", null, status?.title ?? id), status && h("span", { class: "badge calm" }, phase(status))),
+      status && [progress(status), whyPaused(status), controls(id, status), figures(status), downloads(id)],
       status?.pending.length > 0 && waitingLines(status.pending),
       failures?.length > 0 &&
         h(
@@ -161,11 +157,20 @@ export const batch = {
         h(
           "p",
           { class: "soft" },
-          `The first 500 of ${count(lines.length, "line")}. All of them: countermand batch report ${id}`,
+          `The first 500 of ${count(lines.length, "line")}. The result has all of them.`,
         ),
     ];
   },
 };
+
+function whyPaused({ paused, cancelled }) {
+  return paused && !cancelled && h("p", null, `Paused: ${paused}`);
+}
+
+function downloads(batch) {
+  const link = (form) => h("a", { href: `/api/batches/${batch}/${form}`, download: true }, form.toUpperCase());
+  return h("p", null, "Your file with the result of each row: ", link("xlsx"), " or ", link("csv"));
+}
 
 function figures(status) {
   const shown = [

@@ -56,8 +56,8 @@ def test_values_get_the_types_of_their_fields(sagas: Countermand, desk: Desk, sc
     file = tmp_path / "lines.csv"
     file.write_text("text,account,entitled\ngo,007,yes\ngo,008,false\n")
 
-    sagas.run_batch(LINES, graph=served, context=TEMPLATES)
-    sagas.run_batch(file, graph=served, context=TEMPLATES)
+    sagas.run_batch(LINES, graph=served, again=True, context=TEMPLATES)
+    sagas.run_batch(file, graph=served, again=True, context=TEMPLATES)
 
     assert desk.booked == ["007", "7"]
 
@@ -78,7 +78,9 @@ def test_no_line_starts_if_one_does_not_fit(
     served = sagas.serve(clerk(desk, schema), name="contexts")
 
     with pytest.raises(CountermandError, match=error):
-        sagas.run_batch([*LINES, LINES[0] | last], graph=served, context=templates, configurable={"id": "{account}"})
+        sagas.run_batch(
+            [*LINES, LINES[0] | last], graph=served, again=True, context=templates, configurable={"id": "{account}"}
+        )
 
     assert desk.made == []
 
@@ -88,7 +90,7 @@ def test_a_models_validators_run_once_and_its_aliases_lose_no_value(sagas: Count
         account: Annotated[str, AfterValidator(lambda number: f"account-{number}")]
         may_book: bool = Field(default=True, alias="mayBook")
 
-    sagas.run_batch(LINES, graph=sagas.serve(clerk(desk, Context), name="contexts"), context=TEMPLATES)
+    sagas.run_batch(LINES, graph=sagas.serve(clerk(desk, Context), name="contexts"), again=True, context=TEMPLATES)
 
     assert desk.booked == ["account-7"]
 
@@ -99,6 +101,6 @@ def test_false_stays_false_in_the_config(sagas: Countermand, desk: Desk) -> None
         if values["may_book"]:
             desk.book(str(values["account"]))
 
-    sagas.run_batch(LINES, graph=sagas.serve(chain(book), name="configs"), configurable=TEMPLATES)
+    sagas.run_batch(LINES, graph=sagas.serve(chain(book), name="configs"), again=True, configurable=TEMPLATES)
 
     assert desk.booked == ["7"]

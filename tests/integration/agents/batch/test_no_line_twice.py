@@ -1,6 +1,5 @@
 """Neither another wording of a row, nor a call that no undo reaches, lets a line take effect twice."""
 
-import io
 import uuid
 from collections.abc import AsyncGenerator
 from functools import partial
@@ -13,9 +12,10 @@ from langgraph.graph import MessagesState
 from countermand import Countermand, TenantScope
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, LinesAlreadyExecuted
-from countermand.agents.batch.batch_file import LineTemplates, ParsedBatchFile, Wording, read_batch
+from countermand.agents.batch.batch_file import read_batch
+from countermand.agents.batch.launch import start_file
 from countermand.agents.batch.state import FAILED, BatchSettings
-from countermand.agents.batch.wordings import with_known_rows
+from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
 from tests.support.own_graphs import Desk, chain, simulated_settings
@@ -33,17 +33,17 @@ async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
         yield opened
 
 
-def _parse(content: str, wording: Wording) -> ParsedBatchFile:
-    return read_batch(io.BytesIO(content.encode()), name="a.csv", prompt=wording.prompt, templates=wording.templates)
-
-
 async def run_file(shop: Shop, content: str, wording: Wording, *, stores_wording: bool = True) -> str:
     """Do what ``batch run`` does, as a new batch. Returns its id."""
     client = await shop.client()
     shop.batch = uuid.uuid4().hex
-    lines = await with_known_rows(client, "default", _parse(content, wording), wording, partial(_parse, content))
-    settings = BatchSettings(graph=shop.graph, refuse_duplicates=True, wordings=(wording,) * stores_wording)
-    await batches.start(client, shop.batch, lines, settings, task_queue=batches.queue_of_batches(shop.sagas.task_queue))
+    file = read_batch(content.encode(), wording, name="a.csv")
+    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    if stores_wording:
+        await start_file(client, shop.batch, file, BatchSettings(graph=shop.graph), task_queue=queue)
+    else:
+        settings = BatchSettings(graph=shop.graph, refuse_duplicates=True)
+        await batches.start(client, shop.batch, file.lines, settings, task_queue=queue)
     await shop.watch()
     return shop.batch
 
@@ -55,8 +55,9 @@ async def run_file(shop: Shop, content: str, wording: Wording, *, stores_wording
         POLITE,
         Wording(prompt="refund {customer}"),
         PLAIN.model_copy(update={"templates": LineTemplates(user="{customer}")}),
+        PLAIN.model_copy(update={"templates": LineTemplates(id="#{order}")}),
     ],
-    ids=["other words", "another field", "another user"],
+    ids=["other words", "another field", "another user", "another id"],
 )
 async def test_a_row_is_recognized_in_another_wording(shop: Shop, content: str, reworded: Wording) -> None:
     await run_file(shop, content, PLAIN)
@@ -152,3 +153,20 @@ async def test_such_a_line_is_a_duplicate_in_another_batch(shop: Shop) -> None:
     await payroll.run("bonus")
 
     assert await duplicates_of(await shop.client(), "renamed", lines_of({"a": "bonus"}), payroll.settings) == ["a"]
+
+
+def test_run_batch_knows_the_rows_that_another_call_has_run(sagas: Countermand, desk: Desk) -> None:
+    def book(state: MessagesState) -> None:
+        desk.book(state["messages"][0].text)
+
+    order = uuid.uuid4().hex
+    run = partial(sagas.run_batch, [{"no": f"#{order}"}], graph=sagas.serve(chain(book), name=order), id="{no}")
+    (line,) = run(prompt="book {no}")
+
+    for prompt in "book {no}", "please book {no}":
+        with pytest.raises(BatchConflict, match=f"#{order}.*again=True"):
+            run(prompt=prompt)
+    assert (line.id, len(desk.booked)) == (f"#{order}", 1)
+
+    run(prompt="book {no}", again=True)
+    assert len(desk.booked) == 2

@@ -188,9 +188,7 @@ def test_each_line_has_its_own_user_and_configuration(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({}, "customer: unknown field"),
-        ({"user": "{client}"}, "client: the prompt or a template needs a single value"),
-        ({"user": "{customer} x"}, "user: use 1 to 64 letters"),
+        ({"user": "{client}"}, "no row has the columns 'client, text'"),
         ({"configurable": {"thread_id": "{customer}"}}, "'thread_id' belongs to LangGraph"),
         ({"context": {"user_id": "{customer}"}}, "can't set 'user_id' .* it can set: region"),
         ({"user": "{customer}", "policy": Policy(four_eyes=True)}, "under four_eyes"),
@@ -252,7 +250,7 @@ def test_a_retry_repeats_an_undeclared_tool_only_if_it_is_a_read(
 
     key = uuid.uuid4().hex
     graph = sagas.serve(sagas.wrap(chain(node), reads=reads), name=key)
-    sagas.run_batch(["go"], graph=graph, idempotency_key=key)
-    (line,) = sagas.run_batch(["go"], graph=graph, idempotency_key=key, retry_failed=True)
+    sagas.run_batch(["go"], graph=graph, again=True, idempotency_key=key)
+    (line,) = sagas.run_batch(["go"], graph=graph, again=True, idempotency_key=key, retry_failed=True)
 
     assert (len(contacted), line.ending) == (calls, ending)

@@ -1,8 +1,6 @@
 """What a batch's report tells: the sums of the sagas, as JSON, as CSV and as a page that carries everything itself."""
 
 import asyncio
-import csv
-import io
 import uuid
 from html.parser import HTMLParser
 
@@ -18,7 +16,7 @@ from countermand.agents.batch.outcomes import money_moved
 from countermand.agents.batch.report import BatchReport, BatchReportLine, read_report, summarize
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
-from countermand.cli.commands.batch.report import as_csv, as_html
+from countermand.cli.commands.batch.report import as_html
 from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
@@ -77,25 +75,6 @@ def test_the_totals_match_the_lines(report: BatchReport) -> None:
     (failures,) = report.failures
     assert (failures.tool, failures.kind, failures.lines) == ("register_domain_route", CauseKind.REFUSED, 2)
     assert report.waiting == 1
-
-
-def test_the_csv_has_a_row_per_line_and_no_formulas(report: BatchReport) -> None:
-    rows = list(csv.DictReader(io.StringIO(as_csv(report))))
-    assert [row["state"] for row in rows] == ["committed", "compensated", "needs_attention", "committed"]
-    assert sum(int(row["taken"]) - int(row["returned"]) for row in rows) == report.total.net_taken["usd"]
-    assert rows[3]["text"] == "'=HYPERLINK(1)"
-
-
-def test_the_csv_has_a_row_for_each_currency_of_a_line() -> None:
-    mixed = line(1, SagaState.COMMITTED, taken={"usd": 500, "eur": 300}, returned={"eur": 100, "gbp": 50})
-
-    rows = csv.DictReader(io.StringIO(as_csv(summarize("b", [mixed], [], total=1))))
-
-    assert [(row["id"], row["taken"], row["returned"], row["currency"]) for row in rows] == [
-        ("l1", "500", "0", "usd"),
-        ("l1", "300", "100", "eur"),
-        ("l1", "0", "50", "gbp"),
-    ]
 
 
 class Page(HTMLParser):
@@ -209,7 +188,7 @@ async def test_the_report_has_the_money_of_calls_without_a_tool_message(sagas: C
 
     sagas.add(charge_fee)
     graph = await asyncio.to_thread(sagas.serve, chain(node), name="fees")
-    (result,) = await sagas.arun_batch(["go"], graph=graph)
+    (result,) = await sagas.arun_batch(["go"], graph=graph, again=True)
     report = await read_report(await sagas.client(), result.saga.id.partition("/")[0])
 
     assert report.total.taken == {"usd": sum(charged)} == {"usd": 5_070}

@@ -197,7 +197,7 @@ def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk:
 
 def test_the_thread_of_a_line_expires_with_its_turn(sagas: Countermand, desk: Desk) -> None:
     served = sagas.serve(desk.agent("book:flight"), name="travel")
-    (line,), chat = sagas.run_batch(["go"], graph=served), sagas.chat(served)
+    (line,), chat = sagas.run_batch(["go"], graph=served, again=True), sagas.chat(served)
     chat.say("go")
 
     with closing(open_checkpoints(sagas.settings)) as store:

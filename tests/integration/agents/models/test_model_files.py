@@ -1,11 +1,11 @@
 """A workflow can't make its worker read files by the name of a model."""
 
-import io
 from pathlib import Path
 
 import pytest
 
 from countermand.agents.batch.batch_file import read_batch
+from countermand.agents.batch.templates import Wording
 from countermand.agents.models.allowed_files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS
@@ -75,9 +75,9 @@ def test_an_invalid_script_is_reported_without_its_content(private: Path) -> Non
 
 
 def test_a_line_of_a_batch_can_not_name_a_file() -> None:
-    line = io.BytesIO(b'{"text": "an order", "model": "script:/etc/passwd"}\n')
+    line = b'{"text": "an order", "model": "script:/etc/passwd"}\n'
 
-    (bad,) = read_batch(line, name="orders.jsonl").bad
+    (bad,) = read_batch(line, Wording(), name="orders.jsonl").bad
 
     assert bad.field == "model"
     assert "name them with --model, not in a batch" in bad.reason

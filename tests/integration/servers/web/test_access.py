@@ -81,6 +81,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/answers", {"id": f"{saga}:1", "digest": "d", "granted": True}, frozenset()),
         ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
         ("POST /api/batches/control", {"batch": batch, "action": "resume"}, OPERATORS),
+        ("GET /api/batches/{batch}/{form}", None, STAFF),
         ("POST /api/batches/check", file, ALL_OPERATORS),
         ("POST /api/batches", {**file, "content": ""}, ALL_OPERATORS),
         ("POST /api/faults", {"fault": "dns", "on": True}, frozenset()),
@@ -91,7 +92,8 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     routes = {route.name if isinstance(route, Route) else repr(route) for route in create_app(shop.served.site).routes}
     assert routes == PUBLIC | OF_REVOCATIONS.keys() | {"POST /api/revocations", *(address for address, _, _ in cases)}
     for address, body, expected in cases:
-        assert await shop.admitted(address.replace("{saga:path}", saga), body) == expected, (address, body)
+        path = address.replace("{saga:path}", saga).format(batch=batch, form="csv")
+        assert await shop.admitted(path, body) == expected, (address, body)
 
 
 async def test_only_its_customer_and_operators_reach_a_revocation(served: Served) -> None:

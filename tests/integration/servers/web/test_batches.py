@@ -1,11 +1,14 @@
 """An operator's batch on the page places each line once, unless the line was revoked."""
 
+import base64
 import uuid
+from typing import Any
 
 import pytest
 
 from countermand import Countermand, TenantScope
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.result_sheet import as_xlsx, read_result_sheet
 from countermand.testing.servers import until
 from tests.support.own_graphs import Desk, simulated_settings
 from tests.support.servers.web_shop import Shop
@@ -39,3 +42,34 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
         await until(has_committed)
 
     assert (len(desk.made), len(desk.booked)) == (3, 2)
+
+
+async def test_another_file_of_the_same_name_joins_a_batch_only_if_the_user_says_so(
+    shop: Shop, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    desk = Desk()
+    settings = simulated_settings(tmp_path_factory.mktemp("agency"))
+    async with (
+        Countermand(desk.book, name=uuid.uuid4().hex, settings=settings) as sagas,
+        shop.serving(sagas, sagas.serve(desk.agent("book:flight"), name="travel")) as page,
+    ):
+
+        async def upload(*numbers: str, **more: str) -> dict[str, Any]:
+            content = base64.b64encode(as_xlsx([["No"], *([number] for number in numbers)])).decode()
+            file = {"name": "заказы.xlsx", "base64": content, "prompt": "go {no}", "id": "{no}", **more}
+            answer = (await page.post("/api/batches", {**file}, "operator-own")).json()
+            if "batch" in answer:
+                await batches.handle_of(await sagas.client(), answer["batch"]).result()
+            return answer
+
+        first = (await upload("#1"))["batch"]
+        second = (await upload("#2"))["batch"]
+        assert first != second
+        assert (await upload("#1", "#3"))["error"]["batch"] == first
+        assert await upload("#1", "#3", batch=first) == {"batch": first, "started": True}
+
+        assert (await batches.status(await sagas.client(), first)).title == "заказы.xlsx"
+        header, *rows = await read_result_sheet(await sagas.client(), first)
+
+    assert desk.booked == ["flight"] * 3
+    assert [(row[0], row[header.index("result_reference")]) for row in rows] == [("#1", "0"), ("#3", "2")]

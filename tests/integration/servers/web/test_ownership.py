@@ -241,7 +241,9 @@ def route(address: str, body: Callable[[Order], JsonValue] = lambda _: None, *, 
     """With ``lists``, the response has to name the saga."""
 
     async def attempt(agency: Agency, order: Order, caller: Caller) -> bool:
-        method, path = address.replace("{saga:path}", order.saga).replace("{job}", order.job).split()
+        method, path = (
+            address.replace("{saga:path}", order.saga).format(job=order.job, batch=order.parent, form="csv").split()
+        )
         response = await agency.http.request(method, path, json=body(order), headers=bearer(caller))
         assert response.status_code in {200, 403, 404, 409}, response.text
         # No order here has a residual, so a caller who may decide one gets that answer.
@@ -340,6 +342,7 @@ TABLE: list[tuple[Operation, Permitted]] = [
     (route("POST /api/revocations/stop", lambda order: {"job": order.job}), JOB_OWNERS),
     (route("GET /api/revocations/{job}"), JOB_OWNERS),
     (route("GET /api/revocations/{job}/csv"), JOB_OWNERS),
+    (route("GET /api/batches/{batch}/{form}"), {line: {OPERATOR}}),
     (route("GET /api/sagas", lists=True), LISTED_FOR),
     (route("GET /api/audit/{saga:path}"), {line: {OPERATOR}}),
     (topic("saga:{0.saga}"), READERS),

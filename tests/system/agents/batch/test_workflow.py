@@ -15,8 +15,7 @@ from typing_extensions import override
 from countermand import SagaState
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict
-from countermand.agents.batch.batch_file import MAX_LINES
-from countermand.agents.batch.lines import BatchLine, saga_id
+from countermand.agents.batch.lines import MAX_LINES, BatchLine, saga_id
 from countermand.agents.batch.state import (
     FAILED,
     BatchSettings,

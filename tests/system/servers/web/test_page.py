@@ -319,7 +319,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
     additions = {"l1": "", "l2": ", card tok_decline", "l3": " please" * 100}
     lines = "\n".join(json.dumps({"id": id_, "text": served.order() + more}) for id_, more in additions.items())
     await page.goto("/batches")
-    await upload(f"{lines}\nnot JSON")
+    await upload(lines + '\n{"text": "#REF!"}')
     await expect(page.locator(".upload")).to_contain_text("1 invalid line")
     await upload(lines)
     await expect(page.locator(".upload")).to_contain_text("Valid")

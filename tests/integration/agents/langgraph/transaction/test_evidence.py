@@ -37,7 +37,7 @@ def ending_of(request, sagas):
                 case "chat":
                     return sagas.chat(sagas.serve(agent, name=name)).say("go").saga.state
                 case _:
-                    (line,) = sagas.run_batch(["go"], graph=sagas.serve(agent, name=name))
+                    (line,) = sagas.run_batch(["go"], graph=sagas.serve(agent, name=name), again=True)
                     return line.ending
         except SagaRolledBack as rolled_back:
             return rolled_back.report.state

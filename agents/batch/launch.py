@@ -1,0 +1,57 @@
+"""Starts a file as a batch. The command, ``run_batch`` and the page all do that here, and so share one rule.
+
+A line has run if a batch of its tenant has run the same id and request, or the same row in another wording.
+"""
+
+import hashlib
+import re
+from collections.abc import Collection
+from pathlib import PurePath
+
+from temporalio.client import Client
+
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict
+from countermand.agents.batch.batch_file import BatchFile
+from countermand.agents.batch.state import BatchSettings
+from countermand.agents.batch.wordings import with_known_rows
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.types import Principal
+from countermand.saga.records.jobs import ownership_of_batch
+
+STANDARD_INPUT = "-"
+"""The name of standard input on the command line."""
+
+
+def default_batch_id(file: BatchFile, tenant: str = Principal().tenant) -> str:
+    """Derive a batch id from a file's name and requests, so that running the same file again resumes the same batch."""
+    stem = "stdin" if file.name == STANDARD_INPUT else PurePath(file.name).stem
+    # A command would take an id that begins with a dash for an option.
+    readable = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).lstrip("-")[:48] or "file"
+    lines = [line.model_dump_json(exclude={"cells"}) for line in file.valid]
+    content = "\n".join(lines if tenant == Principal().tenant else [tenant, *lines])
+    return f"{readable}-{hashlib.sha256(content.encode()).hexdigest()[:12]}"
+
+
+async def start_file(
+    client: Client,
+    batch_id: str,
+    file: BatchFile,
+    settings: BatchSettings,
+    *,
+    task_queue: str,
+    retry: Collection[TurnOutcome] = (),
+    again: bool = False,
+) -> bool:
+    """Run the lines of a file that have not run. The arguments, the result and the errors are those of ``start``."""
+    is_continued = batch_id == file.result_of and await ownership_of_batch(client, batch_id) is not None
+    if file.result_of and not is_continued and not again:
+        # A spreadsheet rewrites dates and amounts when it saves a file, so another batch might not know its rows.
+        raise BatchConflict(
+            f"this is the result of batch {file.result_of!r}, and only that batch knows which of its rows have run: "
+            "continue it, or remove those rows and the column result_batch"
+        )
+    lines = await with_known_rows(client, settings.principal.tenant, file)
+    of_file = {"refuse_duplicates": True, "wordings": (file.wording,), "columns": file.columns}
+    settings = settings.model_copy(update=of_file)
+    return await batches.start(client, batch_id, lines, settings, task_queue=task_queue, retry=retry, again=again)

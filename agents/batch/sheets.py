@@ -1,0 +1,212 @@
+"""Finds the table in a CSV, JSONL or XLSX file.
+
+The caller knows which columns it needs, so nothing is guessed. The header is the row that has these columns, whatever
+is above it. The same rule chooses a CSV file's separator, and a workbook's sheet. If it fits twice, or the rows don't
+fit the header, the whole file is refused.
+"""
+
+import csv
+import io
+import json
+import re
+import unicodedata
+from collections.abc import Iterable, Iterator, Sequence
+from decimal import Context, Decimal
+from itertools import chain, islice
+from pathlib import PurePath
+from typing import NamedTuple
+
+from pydantic import JsonValue
+
+from countermand.agents.batch.lines import MAX_LINES, BatchInvalid
+from countermand.agents.batch.workbooks import MAX_UNPACKED_BYTES, is_workbook, visible_sheets
+
+MAX_FILE_BYTES = 64_000_000
+
+_TOP_ROWS = 100
+_BYTES_PER_CELL = 8
+_TOTAL = re.compile(r"(grand |sub)?(totals?|totale|totaal|sum|summe|suma|gesamt|итого|合计|合計):?")
+
+
+class Row(NamedTuple):
+    """A row, with its number in the file. Only JSONL has cells that are not text."""
+
+    number: int
+    cells: Sequence[JsonValue]
+
+
+class Sheet(NamedTuple):
+    """The columns' names as they were written, and the rows below them that are not blank."""
+
+    header: Sequence[str]
+    rows: Sequence[Row]
+
+
+def field_name(cell: JsonValue) -> str:
+    """Normalize a name, so that a header and a prompt match whatever their case and spacing."""
+    # Joining two files leaves a byte order mark before the second header.
+    return " ".join(unicodedata.normalize("NFC", str(cell)).lstrip("\ufeff").split()).lower()
+
+
+def read_sheet(content: bytes, name: str, encoding: str, needed: set[str]) -> Sheet:
+    """Return the table whose columns have the ``needed`` field names. Raises ``BatchInvalid``."""
+    if len(content) > MAX_FILE_BYTES:
+        raise BatchInvalid(f"it is larger than {MAX_FILE_BYTES:,} bytes: split it into several batches")
+    if is_workbook(content):
+        return _read_workbook(content, needed)
+    text = _decode(content, encoding)
+    suffix = PurePath(name).suffix.lower()
+    begins_like_json = suffix not in {".csv", ".tsv"} and text.lstrip().startswith(("{", "["))
+    is_json = suffix in {".jsonl", ".ndjson", ".json"} or begins_like_json
+    return _read_jsonl(text, needed) if is_json else _read_csv(text, needed)
+
+
+def _decode(content: bytes, encoding: str) -> str:
+    """Decode a file. Only Unicode shows its encoding: a guessed code page would change the names of payees."""
+    shown = json.detect_encoding(content)
+    try:
+        return content.decode(encoding if shown == "utf-8" else shown)
+    except UnicodeDecodeError as error:
+        advice = 'save it as XLSX or "CSV UTF-8", or name its encoding, as in --encoding cp1252 for Western Europe'
+        number = len(error.object[: error.end].splitlines())
+        raise BatchInvalid(f"the file's encoding is not {error.encoding}: {advice}", number) from None
+    except (LookupError, UnicodeError):
+        raise BatchInvalid(f"{encoding!r} is not an encoding of files: use a name such as cp1252") from None
+
+
+def _read_workbook(content: bytes, needed: set[str]) -> Sheet:
+    sheets = {title: _filled(map(Row._make, enumerate(rows, 1))) for title, rows in visible_sheets(content)}
+    tops = {title: [*islice(rows, _TOP_ROWS)] for title, rows in sheets.items()}
+    match [title for title, top in tops.items() if any(_is_header(row.cells, needed) for row in top)]:
+        case [title]:
+            return _table([*tops[title], *sheets[title]], needed)
+        case [one, other, *_]:
+            raise BatchInvalid(f"the sheets {one!r} and {other!r} both have the columns: hide or delete one")
+        case _:
+            raise _no_header([*chain(*tops.values())], needed)
+
+
+def _read_csv(text: str, needed: set[str]) -> Sheet:
+    def width_of_header(separator: str) -> int:
+        top = io.StringIO(text[: csv.field_size_limit()], newline=None)
+        rows = csv.reader(top, delimiter=separator, skipinitialspace=True)
+        return max((len(cells) for cells in rows if _is_header(cells, needed)), default=0)
+
+    sheet = _table([*_filled(_csv_rows(text, max(",;\t|", key=width_of_header)))], needed)
+    named = _width(sheet.header)
+    for number, cells in sheet.rows:
+        if not named <= len(cells) <= len(sheet.header):
+            advice = "give it a cell for each column, and put quotes around a cell with a separator or a line break"
+            raise BatchInvalid(f"the row has {len(cells)} of {len(sheet.header)} cells: {advice}", number)
+    return sheet
+
+
+def _csv_rows(text: str, separator: str) -> Iterator[Row]:
+    reader = csv.reader(io.StringIO(text, newline=None), delimiter=separator, skipinitialspace=True, strict=True)
+    number = 1
+    try:
+        for cells in reader:
+            yield Row(number, cells)
+            number = reader.line_num + 1
+    except csv.Error as error:
+        advice = "put the whole cell in quotes, and write each quote inside it twice"
+        raise BatchInvalid(f"a quote in this row is out of place ({error}): {advice}", number) from None
+
+
+def _read_jsonl(text: str, needed: set[str]) -> Sheet:
+    columns: dict[str, None] = {}
+
+    def row_of(number: int, line: str) -> Row:
+        try:
+            if not line.lstrip().startswith("{"):
+                raise json.JSONDecodeError("Expecting '{'", line, 0)
+            record: dict[str, JsonValue] = _JSON.decode(line)
+        except (ValueError, RecursionError) as error:
+            reason = f"{error.msg}, at character {error.pos + 1}" if isinstance(error, json.JSONDecodeError) else error
+            advice = "write one on each line; jq -c '.[]' converts an array"
+            raise BatchInvalid(f"the line is no JSON object ({reason}): {advice}", number) from None
+        columns.update(dict.fromkeys(record))
+        return Row(number, [*map(record.get, columns)])
+
+    lines = enumerate(io.StringIO(text, newline=None), 1)
+    rows = [*_filled(row_of(number, line) for number, line in lines if line.strip())]
+    if not _is_header([*columns], needed):
+        raise _no_header([Row(row.number, [*columns]) for row in rows[:1]], needed)
+    return Sheet([*columns], rows)
+
+
+def _unique_fields(pairs: Sequence[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
+    record: dict[str, JsonValue] = {}
+    for key, value in pairs:
+        if key in record:
+            raise ValueError(f"{key[:80]!r} appears twice")
+        record[key] = value
+    return record
+
+
+def _exact_number(digits: str) -> float | str:
+    """A JSON number as a float, or as text if a float would change it."""
+    number = float(digits)
+    # Programs write a float with its fewest digits, or with 17. Without traps, an absurd exponent raises no error.
+    return (
+        number if Decimal(digits, Context(traps=[])) in {Decimal(repr(number)), Decimal(f"{number:.17g}")} else digits
+    )
+
+
+# Python writes NaN for a value that is missing.
+_JSON = json.JSONDecoder(object_pairs_hook=_unique_fields, parse_float=_exact_number, parse_constant=lambda _: None)
+
+
+def _filled(rows: Iterable[Row]) -> Iterator[Row]:
+    """Leave out the blank rows, and stop as soon as there is too much."""
+    size = count = 0
+    for row in rows:
+        text = "".join([str(cell) for cell in row.cells if cell is not None])
+        # With a few bytes, a workbook can repeat a long text, or a million empty cells.
+        size += len(text) + _BYTES_PER_CELL * (len(row.cells) + 1)
+        if size > MAX_UNPACKED_BYTES or count > MAX_LINES + _TOP_ROWS:
+            limits = f"{MAX_LINES:,} rows or {MAX_UNPACKED_BYTES:,} bytes of cells"
+            raise BatchInvalid(f"it has more than {limits}: split it into several batches")
+        if text.strip():
+            count += 1
+            yield row
+
+
+def _table(rows: Sequence[Row], needed: set[str]) -> Sheet:
+    """Divide rows at their header, and check that all those below it are data."""
+    headers = [index for index, row in enumerate(rows) if _is_header(row.cells, needed)]
+    if not headers:
+        raise _no_header(rows[:_TOP_ROWS], needed)
+    header, *below = rows[headers[0] :]
+    if len(headers) > 1:
+        message = f"this row and row {header.number} can both be the header: remove one, or rename the column"
+        raise BatchInvalid(message, rows[headers[1]].number)
+
+    named = _width(header.cells)
+    for number, cells in below:
+        # A separator within a cell moves the rest of its row to the right.
+        if _width(cells[named:]):
+            advice = "name it, or put quotes around a cell that has the separator"
+            raise BatchInvalid(f"column {_width(cells)} has a value, but no name: {advice}", number)
+    label = next(filter(None, map(field_name, rows[-1].cells)), "")
+    if len(below) > 1 and _TOTAL.fullmatch(label):
+        raise BatchInvalid(f"the last row begins with {label!r}, so it may be a sum: remove it", rows[-1].number)
+    return Sheet([*map(str, header.cells)], below)
+
+
+def _is_header(cells: Sequence[JsonValue], needed: set[str]) -> bool:
+    return needed <= {*map(field_name, cells)}
+
+
+def _width(cells: Sequence[JsonValue]) -> int:
+    """The place of the last cell that is not blank, from 1; 0 if there is none."""
+    return max((place for place, cell in enumerate(cells, 1) if str(cell).strip()), default=0)
+
+
+def _no_header(top: Sequence[Row], needed: set[str]) -> BatchInvalid:
+    """Say which columns are needed, with the row that is most like the header."""
+    if not top:
+        return BatchInvalid("the file is empty: write one request per line")
+    number, cells = max(top, key=lambda row: sum(name in field_name([*row.cells]) for name in needed))
+    found = f"no row has the columns {', '.join(sorted(needed))!r}; this one is {', '.join(map(str, cells))[:200]!r}"
+    return BatchInvalid(f"{found}: name its columns in the prompt, as in --prompt 'Refund order {{Order No}}'", number)
