@@ -5,14 +5,14 @@
     402, 400, 404 with Stripe's code            StripeRefused: no effect
     400 idempotency_error                       IdempotencyKeyReused: the key was used with other parameters
     409, 429                                    ToolUnavailable, with a retry delay
-    a 5xx that the key replays                  ReplayedServerError: the same key returns it for at least 24 hours
+    a 5xx that the key replays                  ReplayedServerError: Stripe may still complete the request
     other 5xx, no response                      ToolUnavailable: it may have had an effect
 
 Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low-level.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from fractions import Fraction
 from functools import lru_cache
@@ -22,7 +22,7 @@ from typing import TypeVar
 import stripe
 from pydantic import Field, PositiveFloat, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
-from stripe import PaymentIntent, Refund
+from stripe import ListObject, PaymentIntent, Refund
 
 from countermand.saga.model.default_timeouts import parse_retry_after
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -32,6 +32,7 @@ from countermand.saga.model.toolset import Toolset, application_accounts, toolse
 from countermand.saga.model.types import StepContext
 
 ResponseT = TypeVar("ResponseT")
+ItemT = TypeVar("ItemT", PaymentIntent, Refund)
 
 RESPONSE_TIMEOUT = timedelta(seconds=8)
 """Timeout of one request; shorter than the time limit of a tool's attempt, so that the tool can still report it."""
@@ -155,6 +156,15 @@ async def with_tool_errors(response: Awaitable[ResponseT]) -> ResponseT:
         raise StripeRefused(_text(error), error.code) from None
     except stripe.StripeError as error:
         raise _server_error(error) from None
+
+
+async def all_items(first_page: Awaitable[ListObject[ItemT]]) -> AsyncIterator[ItemT]:
+    """Yield the items of all pages of a list, with the errors of ``with_tool_errors``."""
+    page = await with_tool_errors(first_page)
+    while page.data:
+        for item in page.data:
+            yield item
+        page = await with_tool_errors(page.next_page_async())
 
 
 def _key_error(error: stripe.StripeError) -> ToolUnavailable:

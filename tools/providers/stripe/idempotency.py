@@ -1,12 +1,15 @@
 """Stripe's idempotency keys: one effect per step, however often and however late a call is repeated.
 
 Stripe stores the first response of a key for at least 24 hours, a 500 included, and then drops the key. So a call that
-may have been made before is looked up first. And a step whose key is stuck with a 500 continues with a key that is
-derived from it, but only if it finds no effect of the failed request.
-Source: https://docs.stripe.com/api/idempotent_requests.
+may have been made before is looked up first.
+
+A key that is stuck with a 500 says nothing about its request, which Stripe may complete at any later time. So only a
+request that can't have its effect twice continues with another key.
+Source: https://docs.stripe.com/api/idempotent_requests and https://docs.stripe.com/error-low-level.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -23,6 +26,9 @@ ResponseT = TypeVar("ResponseT")
 Send = Callable[[str], Awaitable[ResponseT]]
 """Sends a request with the given idempotency key."""
 
+Find = Callable[[], Awaitable[ResponseT | None]]
+"""Looks for the effect of a request whose key is stuck with a server error."""
+
 TOMBSTONE = "countermand_tombstone"
 """The metadata field that marks a payment intent which was created only to use up an idempotency key."""
 
@@ -36,27 +42,31 @@ def _keys(step_key: str) -> Iterator[str]:
         yield derive_key(step_key, str(number))
 
 
-async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitable[ResponseT | None]]) -> ResponseT:
-    """Send a request that has at most one effect.
+async def create_once(key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
+    """Send a request that would have another effect with another key, such as a hold.
 
-    Args:
-        key: The step's key.
-        send: Sends the request.
-        find: Looks for the request's effect; called when a key is stuck with a server error.
+    Raises:
+        ReplayedServerError: The key is stuck, and the request's effect does not show, or not yet.
     """
+    try:
+        return await send(key)
+    except ReplayedServerError:
+        effect = await find()
+        if effect is None:
+            raise
+        return effect
+
+
+async def change_once(key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
+    """Send a request that a payment takes only once, whatever its key: a capture, a cancellation or a full refund."""
     for candidate in _keys(key):
-        try:
-            return await send(candidate)
-        except ReplayedServerError:
-            # Despite its 500, the request may have had its effect, which the next key would repeat.
-            effect = await find()
-            if effect is not None:
-                return effect
+        with suppress(ReplayedServerError):
+            return await create_once(candidate, send, find)
     raise ToolUnavailable(f"Stripe failed {_KEYS_PER_STEP} times for {key}")
 
 
-async def fence(key: str, amount: int, currency: str, send: Send[object]) -> None:
-    """Make sure that no request with a step's key can have an effect from now on.
+async def fence(key: str, amount: int, currency: str, send: Send[object]) -> bool:
+    """Make sure that Stripe accepts no further request with a step's key.
 
     An undo calls this if the step's outcome is unknown: the step's request may still be on its way to Stripe.
 
@@ -66,18 +76,19 @@ async def fence(key: str, amount: int, currency: str, send: Send[object]) -> Non
         currency: The currency of that amount.
         send: Sends the step's own request.
 
+    Returns:
+        Whether a request of the step has ended with a server error, and so may still have its effect.
+
     Raises:
         ToolUnavailable: A request is still running.
     """
+    has_stuck_key = False
     for candidate in _keys(key):
-        try:
-            await _use_up(candidate, amount, currency)
-        except IdempotencyKeyReused:
-            # The step's request has reached Stripe. If it is stuck, the step may have continued with the next key.
-            if await _is_stuck(candidate, send):
-                continue
-        # The step moves to its next key only after a stored 500, so it will use no later one.
-        return
+        if await _use_up(candidate, amount, currency) or not await _is_stuck(candidate, send):
+            # A step moves to its next key only after a stored 500, so it will use no later one.
+            break
+        has_stuck_key = True
+    return has_stuck_key
 
 
 async def _is_stuck(used_key: str, send: Send[object]) -> bool:
@@ -96,32 +107,38 @@ async def _is_stuck(used_key: str, send: Send[object]) -> bool:
     return False
 
 
-async def _use_up(key: str, amount: int, currency: str) -> None:
+async def _use_up(key: str, amount: int, currency: str) -> bool:
     """Use up a key with a payment intent that has no payment method, and cancel that intent.
 
     Stripe then refuses the step's own request, because that has the same key with other parameters.
 
-    Raises:
-        IdempotencyKeyReused: The step's own request has used the key first.
+    Returns:
+        False if the step's own request has used the key first.
     """
     intents = client().v1.payment_intents
-    intent = await with_tool_errors(
-        intents.create_async(
-            {
-                "amount": amount,
-                "currency": currency,
-                "allowed_payment_method_types": ["card"],
-                "metadata": {TOMBSTONE: key},
-            },
-            {"idempotency_key": key},
-        )
-    )
     try:
+        intent = await with_tool_errors(
+            intents.create_async(
+                {
+                    "amount": amount,
+                    "currency": currency,
+                    "allowed_payment_method_types": ["card"],
+                    "metadata": {TOMBSTONE: key},
+                },
+                {"idempotency_key": key},
+            )
+        )
+    except IdempotencyKeyReused:
+        return False
+    except ReplayedServerError:
+        # An earlier attempt has got a 500, which uses the key up just as well.
+        return True
+
+    # The intent can't charge anything, so it may stay if Stripe won't cancel it.
+    with suppress(ToolRefused, ReplayedServerError):
         await with_tool_errors(
             intents.cancel_async(
                 intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": derive_key(key, "closed")}
             )
         )
-    except ToolRefused:
-        # An earlier attempt canceled the intent more than 24 hours ago, so Stripe no longer replays that response.
-        return
+    return True

@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 from stripe import Charge as StripeCharge
 from stripe import PaymentIntent
@@ -31,6 +32,7 @@ from countermand.tools.providers.stripe.connection import (
     KEY_FIELD,
     TOOL_FIELD,
     StripeRefused,
+    all_items,
     client,
     current_account,
     from_stripe,
@@ -39,7 +41,7 @@ from countermand.tools.providers.stripe.connection import (
     to_stripe,
     with_tool_errors,
 )
-from countermand.tools.providers.stripe.idempotency import fence, send_once
+from countermand.tools.providers.stripe.idempotency import change_once, create_once, fence
 from countermand.tools.providers.stripe.refunds import failure_of, refund_once
 
 _ABANDONED = "abandoned"
@@ -53,6 +55,13 @@ _CAPTURE_DONE = ("succeeded",)
 _CAPTURE_ACCEPTED = ("processing", "succeeded")
 
 _PROCESSED_WITHIN = timedelta(days=3)
+
+_SERVER_ERROR = Pending(
+    reference="server-error",
+    deadline=timedelta(days=1),
+    message="Stripe to resolve a request that has failed with a server error",
+)
+"""An undo's wait for an effect that may yet appear. Stripe names no time limit, so at the deadline a person decides."""
 
 _SEARCHABLE_AFTER = timedelta(hours=1)
 """The search index can lag behind by this time; newer payments are listed. Source: https://docs.stripe.com/search."""
@@ -96,7 +105,7 @@ class CardPayment(FrozenModel):
 
 async def authorize(call: StepContext, charge: ChargeRequest) -> CardPayment | Pending:
     """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
-    intent = await send_once(call.key, lambda key: _send_hold(call, charge, key), lambda: _find_hold(call))
+    intent = await create_once(call.key, lambda key: _send_hold(call, charge, key), lambda: _find_hold(call))
     intent = await _still_in_effect(intent)
     return _refuse_if_failed(_outcome(intent, done=_HOLD_DONE))
 
@@ -122,14 +131,15 @@ async def release(call: StepContext, charge: ChargeRequest | None, result: CardP
 
     Pass the ``charge`` only if there is no ``result``: the undo then uses up the step's key, to stop a late request.
     """
+    may_land_later = call.undo_reference == _SERVER_ERROR.reference
     if charge is not None and not _has_reached_stripe(call):
         # The step's request may still be on its way, and would place a hold after this undo.
         amount = to_stripe(charge.amount)
-        await fence(call.step_key, amount, charge.amount.currency, lambda key: _send_hold(call, charge, key))
+        may_land_later = await fence(call.step_key, amount, charge.amount.currency, partial(_send_hold, call, charge))
 
     intent = await _read(result.payment_id) if result else await _find_hold(call)
     if intent is None:
-        return UndoResult(effective=False)
+        return _SERVER_ERROR if may_land_later else UndoResult(effective=False)
     if intent.status in _CAPTURE_ACCEPTED:
         return await _pay_back(call, intent)
     if intent.status == "canceled":
@@ -147,7 +157,7 @@ async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> UndoResult:
         key = derive_key(call.key, "challenge")
 
     try:
-        await send_once(key, lambda key: _send_cancel(intent.id, key), lambda: _read_if_canceled(intent.id))
+        await change_once(key, lambda key: _send_cancel(intent.id, key), lambda: _read_if_canceled(intent.id))
     except StripeRefused as refused:
         if refused.code != _WRONG_STATE:
             raise
@@ -162,7 +172,7 @@ async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> UndoResult:
 async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment | Pending:
     """Capture a hold, or a part of it; the rest is released."""
     try:
-        intent = await send_once(
+        intent = await change_once(
             call.key,
             send=lambda key: _send_capture(call, payment_id, amount, key),
             find=lambda: _read_if_captured(call, payment_id),
@@ -196,15 +206,19 @@ async def refund(
     call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None
 ) -> UndoResult | Pending:
     """Refund what a step captured."""
+    may_land_later = call.undo_reference == _SERVER_ERROR.reference
     if result is None and not _has_reached_stripe(call):
         # The step's request may still be on its way, and would capture the payment after this undo.
         held = await _read(payment_id)
-        await fence(call.step_key, held.amount, held.currency, lambda key: _send_capture(call, payment_id, amount, key))
+        send = partial(_send_capture, call, payment_id, amount)
+        may_land_later = await fence(call.step_key, held.amount, held.currency, send)
 
-    intent = await _read_if_captured(call, payment_id)
-    if intent is None:
-        return UndoResult(effective=False)
-    return await _pay_back(call, intent)
+    intent = await _read(payment_id)
+    if _is_captured_by(call, intent):
+        return await _pay_back(call, intent)
+    if may_land_later and intent.status == "requires_capture":
+        return _SERVER_ERROR
+    return UndoResult(effective=False)
 
 
 def _has_reached_stripe(call: StepContext) -> bool:
@@ -267,11 +281,13 @@ async def _read_if_canceled(payment_id: str) -> PaymentIntent | None:
 
 
 async def _read_if_captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
-    """Return the payment if this very step has captured it. Another step's capture is not this step's effect."""
     intent = await _read(payment_id)
-    if intent.status in _CAPTURE_ACCEPTED and metadata_of(intent, CAPTURE_KEY_FIELD) == call.step_key:
-        return intent
-    return None
+    return intent if _is_captured_by(call, intent) else None
+
+
+def _is_captured_by(call: StepContext, intent: PaymentIntent) -> bool:
+    """Whether this very step has captured a payment. Another step's capture is not this step's effect."""
+    return intent.status in _CAPTURE_ACCEPTED and metadata_of(intent, CAPTURE_KEY_FIELD) == call.step_key
 
 
 async def _read(payment_id: str) -> PaymentIntent:
@@ -288,8 +304,7 @@ async def _find_hold(call: StepContext) -> PaymentIntent | None:
 
     # The search lags behind, so recent payments are listed instead.
     intents = client().v1.payment_intents
-    recent = await with_tool_errors(intents.list_async({"created": {"gte": _ago(_SEARCHABLE_AFTER)}, "limit": 100}))
-    async for intent in recent.auto_paging_iter():
+    async for intent in all_items(intents.list_async({"created": {"gte": _ago(_SEARCHABLE_AFTER)}, "limit": 100})):
         if metadata_of(intent, KEY_FIELD) == call.step_key:
             return intent
 
@@ -421,12 +436,10 @@ async def _payments_to_reconcile() -> AsyncIterator[PaymentIntent]:
     """Yield, each once, the payments whose sagas still have a history, and older payments whose refund has failed."""
     not_refunded = await _payments_with_failed_refund()
 
-    recent = await with_tool_errors(
-        client().v1.payment_intents.list_async(
-            {"created": {"gte": _ago(RETENTION_AT_LEAST)}, "limit": 100, "expand": ["data.latest_charge"]}
-        )
+    recent = client().v1.payment_intents.list_async(
+        {"created": {"gte": _ago(RETENTION_AT_LEAST)}, "limit": 100, "expand": ["data.latest_charge"]}
     )
-    async for intent in recent.auto_paging_iter():
+    async for intent in all_items(recent):
         not_refunded.discard(intent.id)
         yield intent
 
@@ -437,10 +450,10 @@ async def _payments_to_reconcile() -> AsyncIterator[PaymentIntent]:
 async def _payments_with_failed_refund() -> set[str]:
     """The ids of the payments for which an undo has made a refund that has failed."""
     since = _ago(_REFUNDS_FAIL_WITHIN)
-    listed = await with_tool_errors(client().v1.refunds.list_async({"created": {"gte": since}, "limit": 100}))
+    listed = client().v1.refunds.list_async({"created": {"gte": since}, "limit": 100})
     return {
         str(refund.payment_intent)
-        async for refund in listed.auto_paging_iter()
+        async for refund in all_items(listed)
         if metadata_of(refund, KEY_FIELD) and failure_of(refund)
     }
 

@@ -16,12 +16,13 @@ from countermand.saga.model.types import StepContext, UndoResult
 from countermand.tools.providers.stripe.connection import (
     KEY_FIELD,
     StripeRefused,
+    all_items,
     client,
     is_key_of_saga,
     metadata_of,
     with_tool_errors,
 )
-from countermand.tools.providers.stripe.idempotency import send_once
+from countermand.tools.providers.stripe.idempotency import change_once
 
 _SETTLES_WITHIN = timedelta(days=30)
 
@@ -72,7 +73,7 @@ async def _create_refund(call: StepContext, payment_id: str) -> Refund:
     async def find() -> Refund | None:
         return _own_refund(await _list_refunds(payment_id), call)
 
-    return await send_once(call.key, send, find)
+    return await change_once(call.key, send, find)
 
 
 async def _outcome_of_foreign_refunds(payment_id: str) -> UndoResult | Pending:
@@ -84,8 +85,8 @@ async def _outcome_of_foreign_refunds(payment_id: str) -> UndoResult | Pending:
 
 
 async def _list_refunds(payment_id: str) -> list[Refund]:
-    page = await with_tool_errors(client().v1.refunds.list_async({"payment_intent": payment_id, "limit": 100}))
-    return [refund async for refund in page.auto_paging_iter()]
+    refunds = client().v1.refunds.list_async({"payment_intent": payment_id, "limit": 100})
+    return [refund async for refund in all_items(refunds)]
 
 
 def _own_refund(refunds: Iterable[Refund], call: StepContext) -> Refund | None:

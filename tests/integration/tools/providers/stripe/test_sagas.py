@@ -3,6 +3,7 @@
 import pytest
 
 from countermand import SagaState
+from countermand.operations import settled
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
 from countermand.testing import InjectedFault
@@ -30,6 +31,20 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
     assert [
         (finding.kind, finding.id, finding.amount) for finding in findings if finding.tool.endswith("_card_payment")
     ] == [(DiscrepancyKind.ORPHAN, held.payment_id, 18_500)]
+
+
+@pytest.mark.nightly
+async def test_a_saga_is_not_compensated_before_the_hold_of_a_server_error_has_shown(saga_env: DemoEnv) -> None:
+    world = saga_env.world
+    await world.fault("stripe.create_payment_intent", "http_500", effect="after", nth=1)
+    await world.fault("stripe.list_payment_intents", "stale", delay_s=3600)
+    report = await saga_env.run_plan(HOLD)
+    assert (report.state, len(await world.active_effects())) == (SagaState.COMPENSATING, 1)
+
+    await world.clear_faults()
+
+    assert (await settled(saga_env.client, report)).state is SagaState.COMPENSATED
+    assert await world.active_effects() == []
 
 
 @pytest.mark.nightly

@@ -1,15 +1,18 @@
 """The Stripe tools against the world's Stripe: one effect per step, whatever happens to keys and answers."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 from pydantic import ValidationError
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import derive_key, undo_key_of
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.types import ProbeAnswer
+from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.testing.servers import until
+from countermand.tools.providers.stripe.connection import client
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
     HoldCardPayment,
@@ -25,6 +28,7 @@ from tests.support.providers.wires import WiresUnderTest
 
 DAY = 24 * 60 * 60
 CREATE, CAPTURE = "stripe.create_payment_intent", "stripe.capture_payment_intent"
+LIST = "stripe.list_payment_intents"
 
 
 async def a_hold(method: str = "pm_card_visa") -> HoldCardPayment:
@@ -77,21 +81,100 @@ async def test_a_hold_without_a_result_is_found_after_its_key_expired(world: Wor
     await hold_card_payment.declaration.forward(call, args)
     await world.advance_clock(2 * DAY)
     # An older payment is not in the list of recent ones, only in the search index.
-    await world.fault("stripe.list_payment_intents", "stale", delay_s=3600)
+    await world.fault(LIST, "stale", delay_s=3600)
     assert finished(await release_card_payment(as_call(undo_of(call), args))).effective
     assert await world.active_effects() == []
 
 
-async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_key(world: WorldUnderTest) -> None:
+async def a_hold_that_shows_late(world: WorldUnderTest) -> tuple[HoldCardPayment, StepContext]:
+    """Stripe answers 500, and rolls the request forward later. Until the faults are cleared, no list has its hold."""
     args, call = await a_hold(), a_call()
-    fault = await world.fault(CREATE, "http_500", nth=1)
+    await world.fault(CREATE, "http_500", effect="after", nth=1)
+    await world.fault(LIST, "stale", delay_s=3600)
     with pytest.raises(ToolUnavailable):
         await hold_card_payment.declaration.forward(call, args)
-    held = await hold_card_payment.declaration.forward(again(call), args)
-    assert await hold_card_payment.declaration.forward(again(again(call)), args) == held
-    assert await world.fired(fault) == 1
-    assert [one.key for one in await world.ledger()] == [derive_key(call.key, "2")]
-    assert finished(await release_card_payment(as_call(undo_of(call), args))).effective
+    return args, call
+
+
+async def test_a_card_is_not_held_again_after_a_stored_server_error(world: WorldUnderTest) -> None:
+    args, call = await a_hold_that_shows_late(world)
+    with pytest.raises(ToolUnavailable):
+        await hold_card_payment.declaration.forward(again(call), args)
+
+    await world.clear_faults()
+    held = await hold_card_payment.declaration.forward(again(again(call)), args)
+
+    assert [effect.id for effect in await world.active_effects()] == [held.payment_id]
+
+
+async def test_an_undo_waits_for_the_hold_of_a_stored_server_error(world: WorldUnderTest) -> None:
+    args, call = await a_hold_that_shows_late(world)
+    waiting = await release_card_payment(as_call(undo_of(call), args))
+    assert isinstance(waiting, Pending)
+    poll = as_call(undo_of(call).model_copy(update={"undo_reference": waiting.reference}), args)
+    assert await release_card_payment(poll) == waiting
+
+    await world.clear_faults()
+
+    assert finished(await release_card_payment(poll)).effective
+    assert await world.active_effects() == []
+
+
+async def test_a_capture_with_a_stored_server_error_is_retried_with_the_next_key(world: WorldUnderTest) -> None:
+    args, call = await a_capture(), a_call()
+    await world.fault(CAPTURE, "http_500", nth=1)
+    with pytest.raises(ToolUnavailable):
+        await capture_card_payment.declaration.forward(call, args)
+    captured = await capture_card_payment.declaration.forward(again(call), args)
+    assert await capture_card_payment.declaration.forward(again(again(call)), args) == captured
+    assert [one.key for one in await world.ledger() if one.operation == CAPTURE] == [derive_key(call.key, "2")]
+    assert finished(await refund_card_payment(as_call(undo_of(call), args))).effective
+
+
+async def test_an_undo_waits_for_the_capture_of_a_stored_server_error_until_its_hold_is_gone(
+    world: WorldUnderTest,
+) -> None:
+    args, call = await a_capture(), a_call()
+    await world.fault(CAPTURE, "http_500", nth=1)
+    with pytest.raises(ToolUnavailable):
+        await capture_card_payment.declaration.forward(call, args)
+    waiting = await refund_card_payment(as_call(undo_of(call), args))
+    assert isinstance(waiting, Pending)
+
+    await client().v1.payment_intents.cancel_async(args.payment_id)
+
+    poll = as_call(undo_of(call).model_copy(update={"undo_reference": waiting.reference}), args)
+    assert not finished(await refund_card_payment(poll)).effective
+
+
+@pytest.mark.parametrize("operation", [CREATE, "stripe.cancel_payment_intent"])
+async def test_an_undo_stops_a_late_hold_despite_a_server_error_of_its_own(
+    operation: str, world: WorldUnderTest
+) -> None:
+    args, call = await a_hold(), a_call()
+    await world.fault(operation, "http_500", nth=1)
+    with pytest.raises(ToolUnavailable):
+        await release_card_payment(as_call(undo_of(call), args))
+
+    assert not finished(await release_card_payment(as_call(again(undo_of(call)), args))).effective
+    with pytest.raises(ToolUnavailable):
+        await hold_card_payment.declaration.forward(call, args)
+    assert await world.active_effects() == []
+
+
+async def test_an_error_on_a_later_page_is_handled_like_any_other(world: WorldUnderTest) -> None:
+    args, call = await a_hold(), a_call()
+    held = await hold_card_payment.declaration.forward(call, args)
+    for number in range(100):
+        await client().v1.payment_intents.create_async({"amount": 100 + number, "currency": "usd"})
+    await world.fault(LIST, "http_429", nth=2, retry_after_s=7)
+    assert hold_card_payment.declaration.probe is not None
+
+    with pytest.raises(ToolUnavailable) as limited:
+        await hold_card_payment.declaration.probe(call, args)
+
+    assert limited.value.retry_after == timedelta(seconds=7)
+    assert (await hold_card_payment.declaration.probe(call, args)).result == held
 
 
 async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: WorldUnderTest) -> None:
