@@ -12,11 +12,12 @@ from email.utils import formatdate
 from hashlib import sha256
 from typing import Literal
 
-from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException
+from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException, SMTPResponse
 from email_validator import EmailNotValidError, validate_email
 from langchain_core.tools import tool
 from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
+from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
@@ -26,10 +27,15 @@ from countermand.tools.decorators import irreversible
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
 
-_TIMEOUT = 10.0
-"""Seconds for each response; shorter than ``SEND_TIMEOUT``, the time limit of the whole call."""
+_ACCEPTED_WITHIN = timedelta(minutes=10)
+"""How long the standard lets a server take to accept a message. To give up earlier would leave it in doubt."""
 
-SEND_TIMEOUT = timedelta(seconds=15)
+_RESPONSE_TIMEOUT = timedelta(seconds=30)
+"""The timeout of every other response, after which the message is certainly not sent."""
+
+SEND_TIMEOUT = _ACCEPTED_WITHIN + timedelta(minutes=5)
+
+_LOWEST_ERROR_CODE = 400
 
 
 class MailAccount(BaseSettings):
@@ -93,20 +99,25 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     recipient = _as_ascii(to)
     message = _compose(call, sender=sender, to=recipient, subject=subject, body=body)
 
-    server = SMTP(
+    server = _Connection(
         hostname=account.host,
         port=account.port,
         username=account.username,
         password=account.password.get_secret_value() if account.password else None,
         use_tls=account.tls == "implicit",
         start_tls=account.tls == "start",
-        timeout=_TIMEOUT,
+        timeout=_RESPONSE_TIMEOUT.total_seconds(),
     )
     try:
-        await _open_envelope(server, sender=sender, to=recipient)
-        await _hand_over(server, message)
-    finally:
-        server.close()
+        async with server:
+            await server.send_message(message, sender=sender, recipients=[recipient])
+    except SMTPAuthenticationError:
+        # The error is not quoted, because some servers repeat the credentials in it.
+        raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
+    except (SMTPException, OSError, ValueError) as error:
+        if server.may_have_sent:
+            raise ToolUnavailable(f"it may have been sent: {error}") from None
+        raise ToolRefused(f"not sent: {error}") from None
     return SentMail(message_id=message["Message-ID"], to=to)
 
 
@@ -135,27 +146,20 @@ def _compose(call: StepContext, *, sender: str, to: str, subject: str, body: str
     return message
 
 
-async def _open_envelope(server: SMTP, *, sender: str, to: str) -> None:
-    """Connect, and name the sender and the recipient. Nothing has been sent yet, so every failure is a refusal."""
-    try:
-        await server.connect()
-        await server.mail(sender)
-        await server.rcpt(to)
-    except SMTPAuthenticationError:
-        # The error is not quoted, because some servers repeat the credentials in it.
-        raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
-    except (SMTPException, OSError, UnicodeError) as error:
-        raise ToolRefused(f"not sent: {error}") from None
+class _Connection(SMTP):
+    """Knows whether a failure can have left the message with the server."""
 
+    may_have_sent = False
 
-async def _hand_over(server: SMTP, message: EmailMessage) -> None:
-    """Transmit the message. Only the server's explicit rejection proves that the message was not sent."""
-    try:
-        await server.data(message.as_bytes())
-    except SMTPDataError as error:
-        raise ToolRefused(f"not sent: {error}") from None
-    except (SMTPException, OSError) as error:
-        raise ToolUnavailable(f"it may have been sent: {error}") from None
+    @override
+    async def data(self, message: str | bytes, /, *, timeout: object = None) -> SMTPResponse:
+        """Transmit the message. Only the server's explicit rejection proves that it was not sent."""
+        self.may_have_sent = True
+        try:
+            return await super().data(message, timeout=_ACCEPTED_WITHIN.total_seconds())
+        except SMTPDataError as error:
+            self.may_have_sent = error.code < _LOWEST_ERROR_CODE
+            raise
 
 
 class SendMail(FrozenModel):

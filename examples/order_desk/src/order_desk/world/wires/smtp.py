@@ -33,7 +33,10 @@ class _Handler:
 
     async def handle_DATA(self, server: SMTP, _session: Session, envelope: Envelope) -> str:  # noqa: N802 - its name in aiosmtpd
         """Accept a message, or answer with the fault that hits it."""
-        message = message_from_bytes(envelope.original_content or b"")
+        content = envelope.original_content or b""
+        if not content.isascii() and "BODY=8BITMIME" not in envelope.mail_options:
+            return "554 8-bit data needs BODY=8BITMIME (RFC 6152)"
+        message = message_from_bytes(content)
         key = str(message.get(STEP_HEADER, ""))
         fault = self._simulation.next_fault(OPERATION, key)
         if fault is not None and fault.kind == "slow":
