@@ -28,6 +28,11 @@ def undo_of(call: StepContext) -> StepContext:
     return call.model_copy(update={"key": undo_key_of(call.step_key), "attempt": 1})
 
 
+def polling(call: StepContext, pending: Pending) -> StepContext:
+    """A poll of a step's pending undo."""
+    return undo_of(call).model_copy(update={"undo_reference": pending.reference})
+
+
 def finished(answer: UndoResult | Pending) -> UndoResult:
     """An undo's answer, which must not be pending."""
     assert isinstance(answer, UndoResult)

@@ -2,8 +2,8 @@
 
 ::
 
-    a 4xx                                       AwsRefused: no effect
-    throttling, 5xx, no response                ToolUnavailable: it may have had an effect
+    throttling, a timeout, 5xx, no response     ToolUnavailable: it may have had an effect
+    any other 4xx                               AwsRefused: no effect
 
 Throttling has many names; AWS sends no delay with it. Source: ``botocore/retries/standard.py``.
 """
@@ -43,8 +43,11 @@ THROTTLED_DELAY = timedelta(seconds=5)
 
 _THROTTLED = frozenset(
     {
+        "EC2ThrottledException",
         "RequestLimitExceeded",
         "RequestThrottled",
+        "RequestThrottledException",
+        "ThrottledException",
         "Throttling",
         "ThrottlingException",
         "TooManyRequestsException",
@@ -179,7 +182,8 @@ def _refused_or_unavailable(operation: str, error: ClientError) -> ToolRefused |
         return ToolUnavailable(text, retry_after=THROTTLED_DELAY)
 
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+    has_timed_out = status == HTTPStatus.REQUEST_TIMEOUT or code.startswith("RequestTimeout")
+    if has_timed_out or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         return ToolUnavailable(text)
     return AwsRefused(text, code)
 

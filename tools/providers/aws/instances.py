@@ -9,6 +9,8 @@ can still be running (``rejects_late_calls=False``), and it polls, because a new
 Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
 """
 
+import time
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -30,6 +32,9 @@ from countermand.tools.providers.aws.connection import (
 
 TERMINATION_DELAY = timedelta(seconds=15)
 """Delay before an instance that is not visible yet is polled again."""
+
+_LISTED_WITHIN = timedelta(minutes=5)
+"""How long EC2 may deny that a new instance exists. Source: "Eventual consistency" in its developer guide."""
 
 _GONE = frozenset({"shutting-down", "terminated"})
 
@@ -76,11 +81,18 @@ class ResourceTag(AwsResponse):
     value: str
 
 
+class Placement(AwsResponse):
+    """Where an instance runs."""
+
+    availability_zone: str = ""
+
+
 class InstanceResponse(AwsResponse):
     """An instance at EC2."""
 
     instance_id: str
     state: InstanceStateResponse
+    placement: Placement = Placement()
     private_ip_address: str = ""
     subnet_id: str = ""
     vpc_id: str = ""
@@ -138,34 +150,36 @@ async def terminate(step: StepContext, result: LaunchedInstances | None) -> Undo
     if not ids:
         return UndoResult(effective=False)
 
-    try:
-        # An undo that is already pending has sent the request, and only checks the progress.
-        if step.undo_reference is None:
-            await call("ec2", "terminate_instances", AwsResponse, InstanceIds=ids)
-        states = {instance.state.name for instance in await describe(*ids)}
-    except AwsRefused as refused:
-        raise _retryable_if_not_found(refused) from None
+    # EC2 terminates nothing if one of the ids is unknown to it, so only those that it lists are sent.
+    listed = await describe(*ids)
+    if alive := [instance.instance_id for instance in listed if instance.state.name not in _GONE]:
+        try:
+            await call("ec2", "terminate_instances", AwsResponse, InstanceIds=alive)
+        except AwsRefused as refused:
+            raise _retryable_if_not_found(refused) from None
+        listed = await describe(*ids)
 
-    if states != {"terminated"}:
-        return Pending(reference=ids[0], deadline=PENDING_DEADLINE, message="the instances to shut down")
-    return UndoResult(effective=True, detail=f"terminated {', '.join(ids)}")
+    # An instance is missing both just after its launch and long after its termination. Only time tells which, so the
+    # reference has the time at which the undo began.
+    began = (step.undo_reference or "").partition("@")[2] or str(int(time.time()))
+    may_still_appear = len(listed) < len(ids) and time.time() < int(began) + _LISTED_WITHIN.total_seconds()
+    if may_still_appear or any(instance.state.name != "terminated" for instance in listed):
+        return Pending(reference=f"{ids[0]}@{began}", deadline=PENDING_DEADLINE, message="the instances to shut down")
+    if not listed:
+        return UndoResult(effective=False, detail="they were already terminated")
+    return UndoResult(effective=True, detail=f"terminated {', '.join(_result(listed).instance_ids)}")
 
 
 async def describe(*instance_ids: str) -> list[InstanceResponse]:
-    """Read the instances with these ids from EC2."""
-    return _instances(await call_all("ec2", "describe_instances", DescribeInstancesResponse, InstanceIds=instance_ids))
+    """Read those of these instances that EC2 lists. Unlike ``InstanceIds``, a filter allows others to be missing."""
+    return await _matching({"instance-id": instance_ids})
 
 
 async def list_instances(tool: str) -> list[ListedEffect]:
     """The instances that a tool launched and that are not terminated, as one effect for each step."""
-    filters = [
-        {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
-        {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},
-    ]
-    described = await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters)
-
+    states = ["pending", "running", "stopping", "stopped"]
     ids_by_step: dict[str, list[str]] = {}
-    for instance in _instances(described):
+    for instance in await _matching({f"tag:{TOOL_TAG}": [tool], "instance-state-name": states}):
         step_key = next(tag.value for tag in instance.tags if tag.key == KEY_TAG)
         ids_by_step.setdefault(step_key, []).append(instance.instance_id)
     return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in ids_by_step.items()]
@@ -173,12 +187,7 @@ async def list_instances(tool: str) -> list[ListedEffect]:
 
 async def _launched(step: StepContext) -> list[InstanceResponse]:
     """Find a step's instances by its client token. This polls, because EC2 can take some time to list new ones."""
-    filters = [{"Name": "client-token", "Values": [step.step_key]}]
-
-    async def listed() -> list[InstanceResponse]:
-        return _instances(await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters))
-
-    return await poll(listed, within=visible_within())
+    return await poll(lambda: _matching({"client-token": [step.step_key]}), within=visible_within())
 
 
 def _retryable_if_not_found(refused: AwsRefused) -> ToolRefused | ToolUnavailable:
@@ -188,7 +197,9 @@ def _retryable_if_not_found(refused: AwsRefused) -> ToolRefused | ToolUnavailabl
     return refused
 
 
-def _instances(described: DescribeInstancesResponse) -> list[InstanceResponse]:
+async def _matching(wanted: Mapping[str, Sequence[str]]) -> list[InstanceResponse]:
+    filters = [{"Name": name, "Values": values} for name, values in wanted.items()]
+    described = await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters)
     return [instance for reservation in described.reservations for instance in reservation.instances]
 
 

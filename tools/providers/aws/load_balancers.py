@@ -9,7 +9,7 @@ import hashlib
 
 from pydantic import Field
 
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import PresumedRefusal, ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
@@ -98,6 +98,8 @@ class TagsResponse(AwsResponse):
 async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalancer:
     """Create a load balancer in front of instances, which may still be starting."""
     instances = await describe(*instance_ids)
+    if missing := set(instance_ids) - {instance.instance_id for instance in instances}:
+        raise _not_listed_yet(", ".join(sorted(missing)))
     stopped = [instance.instance_id for instance in instances if instance.state.name not in {"pending", "running"}]
     if stopped:
         raise ToolRefused(f"{', '.join(stopped)}: not running: name only instances that run, or are starting")
@@ -138,13 +140,16 @@ async def _create_balancer(
     targets = [{"Id": instance.private_ip_address} for instance in instances]
     await call("elbv2", "register_targets", AwsResponse, TargetGroupArn=group.target_group_arn, Targets=targets)
 
+    # A load balancer takes one subnet in each zone, and from there reaches the zone's other subnets.
+    in_order = sorted(instances, key=lambda instance: instance.subnet_id)
+    subnet_by_zone = {instance.placement.availability_zone: instance.subnet_id for instance in in_order}
     created = await call(
         "elbv2",
         "create_load_balancer",
         LoadBalancersResponse,
         Name=_resource_name(step),
         Type="network",
-        Subnets=sorted({instance.subnet_id for instance in instances}),
+        Subnets=sorted(subnet_by_zone.values()),
         Tags=_tags(step),
     )
     balancer = created.load_balancers[0]
@@ -199,11 +204,18 @@ async def delete(step: StepContext) -> UndoResult | Pending:
 
 async def is_active(arn: str) -> bool:
     """Whether a load balancer has started. Raises ``ToolRefused`` if it never will."""
-    described = await call("elbv2", "describe_load_balancers", LoadBalancersResponse, LoadBalancerArns=[arn])
-    states = {balancer.state.code for balancer in described.load_balancers}
-    if "failed" in states:
+    balancer = await _describe_balancer(LoadBalancerArns=[arn])
+    if balancer is None:
+        raise _not_listed_yet(arn)
+    if balancer.state.code == "failed":
         raise ToolRefused(f"AWS could not set up {arn}: undo it, and create another one")
-    return states == {"active"}
+    # An impaired load balancer forwards traffic too, and only can't grow.
+    return balancer.state.code in {"active", "active_impaired"}
+
+
+def _not_listed_yet(what: str) -> PresumedRefusal:
+    """The error for a resource that may be too new for AWS's lists. The call has had no effect, and is retried."""
+    return PresumedRefusal(f"AWS does not list {what}: check that it exists in this region", busy=True)
 
 
 async def list_load_balancers() -> list[ListedEffect]:
@@ -231,8 +243,12 @@ async def _arns_by_step(arns: list[str]) -> dict[str, str]:
 
 
 async def _find_balancer(step: StepContext) -> LoadBalancerDescription | None:
+    return await _describe_balancer(Names=[_resource_name(step)])
+
+
+async def _describe_balancer(**selection: list[str]) -> LoadBalancerDescription | None:
     try:
-        described = await call("elbv2", "describe_load_balancers", LoadBalancersResponse, Names=[_resource_name(step)])
+        described = await call("elbv2", "describe_load_balancers", LoadBalancersResponse, **selection)
     except AwsRefused as refused:
         if refused.code != "LoadBalancerNotFound":
             raise

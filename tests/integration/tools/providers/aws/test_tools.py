@@ -1,14 +1,22 @@
 """The AWS tools against the world's AWS: nothing is launched twice, and nothing is lost sight of."""
 
 import asyncio
+import json
 from collections.abc import Awaitable
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+from pathlib import Path
 
 import pytest
+import time_machine
 
+from countermand import SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import ProbeAnswer, UndoResult
 from countermand.testing.servers import until
+from countermand.tools.providers.aws.connection import AwsResponse
+from countermand.tools.providers.aws.connection import call as aws
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -24,10 +32,13 @@ from countermand.tools.providers.aws.tools import (
     terminate_instances,
 )
 from order_desk.testing import WorldUnderTest
+from order_desk.world.wires.aws.endpoint import OPERATIONS
 from tests.support.contract import check_tool
 from tests.support.finishing import finish_call
-from tests.support.providers.tool_calls import a_call, again, as_call, undo_of
+from tests.support.plans import PlannedStep
+from tests.support.providers.tool_calls import a_call, again, as_call, finished, polling, undo_of
 from tests.support.providers.wires import WiresUnderTest
+from tests.support.sagas.env import DemoEnv
 
 HOST = "ada.example.dev"
 
@@ -94,6 +105,80 @@ async def test_an_undo_waits_until_the_instances_are_terminated(world: WorldUnde
     assert isinstance(await terminate_instances(as_call(undo_of(call), args, made)), Pending)
     await world.advance_clock(60)
     assert isinstance(await terminate_instances(as_call(again(undo_of(call)), args, made)), UndoResult)
+
+
+async def test_an_instance_that_is_long_gone_keeps_no_other_running(world: WorldUnderTest) -> None:
+    args, call = await a_launch(), a_call()
+    made = await launch_instances.declaration.forward(call, args)
+    await aws("ec2", "terminate_instances", AwsResponse, InstanceIds=made.instance_ids[:1])
+    await world.advance_clock(2 * 3600)
+
+    waiting = await terminate_instances(as_call(undo_of(call), args, made))
+
+    assert await world.active_effects() == []
+    assert isinstance(waiting, Pending)
+    with time_machine.travel(datetime.now(UTC) + timedelta(minutes=6)):
+        assert finished(await terminate_instances(as_call(polling(call, waiting), args, made))).effective
+
+
+async def test_an_undo_takes_no_new_instance_for_gone(world: WorldUnderTest) -> None:
+    args, call = await a_launch(), a_call()
+    made = await launch_instances.declaration.forward(call, args)
+    await world.fault("ec2.DescribeInstances", "stale", delay_s=3600)
+    waiting = await terminate_instances(as_call(undo_of(call), args, made))
+    assert isinstance(waiting, Pending)
+
+    await world.clear_faults()
+
+    assert finished(await terminate_instances(as_call(polling(call, waiting), args, made))).effective
+    assert await world.active_effects() == []
+
+
+@pytest.mark.parametrize("lagging", ["ec2.DescribeInstances", "elbv2.DescribeLoadBalancers"])
+async def test_a_saga_waits_for_what_aws_does_not_show_yet(lagging: str, saga_env: DemoEnv) -> None:
+    await saga_env.world.fault(lagging, "stale", times=2, delay_s=3600)
+
+    report = await saga_env.run_plan(
+        PlannedStep(tool="launch_instances", args=(await a_launch()).model_dump()),
+        PlannedStep(tool="balance_instances", results={"instance_ids": (1, "instance_ids")}),
+        PlannedStep(tool="await_load_balancer", results={"load_balancer_arn": (2, "load_balancer_arn")}),
+    )
+
+    assert report.state is SagaState.COMMITTED, report.cause
+    assert "elbv2.CreateLoadBalancer" in await saga_env.world.operations()
+
+
+async def test_a_load_balancer_gets_one_subnet_in_each_zone(world: WorldUnderTest) -> None:
+    ids: list[str] = []
+    for subnet in ("subnet-0000001a", "subnet-0000002a", "subnet-0000001b"):
+        args = (await a_launch()).model_copy(update={"subnet_id": subnet})
+        ids += (await launch_instances.declaration.forward(a_call(), args)).instance_ids
+
+    made = await balance_instances.declaration.forward(a_call(), BalanceInstances(instance_ids=tuple(ids)))
+
+    assert made.load_balancer_arn in [effect.id for effect in await world.active_effects()]
+
+
+async def test_a_request_that_has_timed_out_at_aws_may_have_had_its_effect(world: WorldUnderTest) -> None:
+    await world.fault("ec2.RunInstances", "http_408", effect="after", nth=1)
+    with pytest.raises(ToolUnavailable):
+        await launch_instances.declaration.forward(a_call(), await a_launch())
+    assert await world.active_effects()
+
+
+def test_the_documented_policy_allows_every_request_and_what_aws_does_for_it() -> None:
+    page = (Path(__file__).parents[5] / "examples/against_test_mode.md").read_text("utf-8")
+    policy = json.loads(page.partition("```json")[2].partition("```")[0])
+    allowed = [action for statement in policy["Statement"] for action in statement["Action"]]
+    # The simulator rejects any other operation.
+    requests = [name.replace("elbv2", "elasticloadbalancing").replace(".", ":") for name in OPERATIONS]
+    for_tags = ["ec2:CreateTags", "elasticloadbalancing:AddTags"]
+    network = ("AccountAttributes", "InternetGateways", "Subnets", "Vpcs")
+    for_load_balancers = ["iam:CreateServiceLinkedRole", *(f"ec2:Describe{kind}" for kind in network)]
+    needed = [*requests, *for_tags, *for_load_balancers]
+
+    assert [action for action in needed if not any(fnmatchcase(action, each) for each in allowed)] == []
+    assert [each for each in allowed if not any(fnmatchcase(action, each) for action in needed)] == []
 
 
 @pytest.mark.parametrize("failing", ["elbv2.CreateLoadBalancer", "elbv2.CreateListener"])

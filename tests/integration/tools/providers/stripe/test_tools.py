@@ -23,7 +23,7 @@ from countermand.tools.providers.stripe.tools import (
 )
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
-from tests.support.providers.tool_calls import a_call, again, as_call, finished, undo_of
+from tests.support.providers.tool_calls import a_call, again, as_call, finished, polling, undo_of
 from tests.support.providers.wires import WiresUnderTest
 
 DAY = 24 * 60 * 60
@@ -111,7 +111,7 @@ async def test_an_undo_waits_for_the_hold_of_a_stored_server_error(world: WorldU
     args, call = await a_hold_that_shows_late(world)
     waiting = await release_card_payment(as_call(undo_of(call), args))
     assert isinstance(waiting, Pending)
-    poll = as_call(undo_of(call).model_copy(update={"undo_reference": waiting.reference}), args)
+    poll = as_call(polling(call, waiting), args)
     assert await release_card_payment(poll) == waiting
 
     await world.clear_faults()
@@ -143,7 +143,7 @@ async def test_an_undo_waits_for_the_capture_of_a_stored_server_error_until_its_
 
     await client().v1.payment_intents.cancel_async(args.payment_id)
 
-    poll = as_call(undo_of(call).model_copy(update={"undo_reference": waiting.reference}), args)
+    poll = as_call(polling(call, waiting), args)
     assert not finished(await refund_card_payment(poll)).effective
 
 

@@ -49,6 +49,12 @@ class State(Aws):
     name: str
 
 
+class Placement(Aws):
+    """Where an instance runs."""
+
+    availability_zone: str
+
+
 class Instance(Aws):
     """An instance in a response."""
 
@@ -57,6 +63,7 @@ class Instance(Aws):
     instance_type: str
     client_token: str
     launch_time: str
+    placement: Placement
     private_ip_address: str
     state: State
     subnet_id: str
@@ -159,12 +166,12 @@ def describe_instances(store: Store, params: DescribeInstances) -> Reservations:
 
 
 def terminate_instances(store: Store, params: TerminateInstances) -> StateChanges:
-    """Terminate instances; repeating it changes nothing."""
-    rows = [store.find(InstanceRow, identity) for identity in params.instance_ids]
-    if missing := [identity for identity, row in zip(params.instance_ids, rows, strict=True) if row is None]:
+    """Terminate instances, or none if one of them is not visible. Repeating it changes nothing."""
+    rows = [row for row in _instances(store, kept_s=LISTED_S) if row.id in params.instance_ids]
+    if missing := sorted(set(params.instance_ids) - {row.id for row in rows}):
         raise _not_found(missing)
     changes: list[StateChange] = []
-    for row in filter(None, rows):
+    for row in sorted(rows, key=lambda row: row.id):
         before = _state(store, row)
         if row.terminated_at is None:
             row = row.model_copy(update={"terminated_at": store.call.now})  # noqa: PLW2901 - its next version
@@ -207,6 +214,8 @@ def _matches(store: Store, row: InstanceRow, wanted: Filter) -> bool:
     match wanted.name:
         case "client-token":
             return row.request.client_token in wanted.values
+        case "instance-id":
+            return row.id in wanted.values
         case "instance-state-name":
             return _state(store, row).name in wanted.values
         case "tag-key":
@@ -225,6 +234,7 @@ def _reservation(store: Store, rows: list[InstanceRow]) -> Reservation:
             instance_type=row.request.instance_type,
             client_token=row.request.client_token,
             launch_time=timestamp(row.launched_at),
+            placement=Placement(availability_zone=zone_of(row.request.subnet_id)),
             private_ip_address=row.address,
             state=_state(store, row),
             subnet_id=row.request.subnet_id,
@@ -233,6 +243,11 @@ def _reservation(store: Store, rows: list[InstanceRow]) -> Reservation:
         for row in rows
     )
     return Reservation(reservation_id=f"r-{rows[0].id.removeprefix('i-')}", instances=instances)
+
+
+def zone_of(subnet_id: str) -> str:
+    """A subnet's zone. Every subnet exists, and those whose ids end alike are in one zone."""
+    return f"us-east-1{subnet_id[-1]}"
 
 
 def key_of_launch(params: RunInstances) -> str:

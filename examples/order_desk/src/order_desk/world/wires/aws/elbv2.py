@@ -9,6 +9,7 @@ from typing import Literal
 
 from pydantic import Field
 
+from order_desk.world.wires.aws.ec2 import zone_of
 from order_desk.world.wires.aws.models import Aws, Empty, Tag, key_of
 from order_desk.world.wires.aws.protocol import AwsFailure
 from order_desk.world.wires.store import Store, StoredObject
@@ -204,6 +205,11 @@ def register_targets(store: Store, params: RegisterTargets) -> Empty:
 
 def create_load_balancer(store: Store, params: CreateLoadBalancer) -> LoadBalancers:
     """Create a load balancer, once for each name."""
+    if len({zone_of(subnet) for subnet in params.subnets}) < len(params.subnets):
+        raise AwsFailure(
+            "InvalidConfigurationRequest",
+            "A load balancer cannot be attached to multiple subnets in the same Availability Zone",
+        )
     row = next((balancer for balancer in store.all(BalancerRow) if balancer.request.name == params.name), None)
     if row is None:
         kind = "net" if params.type == "network" else "app"
