@@ -72,11 +72,13 @@ BUSYBOX = Program(("busybox",), "busybox-static")
 KERNEL = Program((f"{FOLDER}/vmlinuz-*", "/boot/vmlinuz-*-cloud-amd64"), "linux-image-cloud-amd64")
 PROMTOOL = Program((f"{FOLDER}/promtool", "promtool"), "promtool")
 """conda-forge's Prometheus comes without it."""
+AG_UI_CLIENT = Program((f"{FOLDER}/node_modules/@ag-ui/client",), "@ag-ui/client@1.0.5", is_in_debian=False)
+"""From npm, if the machine has Node.js."""
 
 
 def install() -> None:
     """Install what is missing and can be installed; name the rest."""
-    programs = [INITDB, REDIS, GITEA, ACTIONLINT, CHROMIUM]
+    programs = [INITDB, REDIS, GITEA, ACTIONLINT, CHROMIUM, AG_UI_CLIENT]
     if sys.platform == "linux":
         programs += [
             HAPROXY,
@@ -105,6 +107,9 @@ def install() -> None:
         _unpack_kernel()
     if apt and PROMTOOL in missing:
         _unpack_promtool()
+    if AG_UI_CLIENT in missing and (npm := shutil.which("npm")):
+        _say(f"Installing npm's {AG_UI_CLIENT.package} in {FOLDER} ...")
+        _run(npm, "install", "--prefix", FOLDER, "--no-save", "--ignore-scripts", AG_UI_CLIENT.package)
     if left := [program.package for program in missing if not program.find()]:
         _say(f"Some tests will be skipped. They need these programs, by Debian's names: {' '.join(left)}")
 

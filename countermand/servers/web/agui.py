@@ -8,7 +8,11 @@ The events are derived from the session's live topic (``live_topics.py``), which
 ``AgUiRun`` tracks what it sent, and sends the difference.
 """
 
+import hashlib
 import json
+import mimetypes
+from base64 import b64decode
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 
@@ -17,7 +21,9 @@ from ag_ui.core import (
     ActivitySnapshotEvent,
     AssistantMessage,
     BaseEvent,
+    DataSource,
     Interrupt,
+    PartSource,
     ResumeEntry,
     RunAgentInput,
     RunErrorEvent,
@@ -29,6 +35,7 @@ from ag_ui.core import (
     TextMessageContentEvent,
     TextMessageEndEvent,
     TextMessageStartEvent,
+    TextPart,
     TokenUsage,
     ToolCallArgsEvent,
     ToolCallEndEvent,
@@ -41,12 +48,14 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
+from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.client import read_newest_request
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState, parse_turn_id, turn_id_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import JsonObject
 from countermand.servers.access.failures import EXPECTED, describe
-from countermand.servers.access.users import NotFound, Permission
+from countermand.servers.access.users import NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions
 from countermand.servers.web.actions import ApprovalInput, approve
 from countermand.servers.web.endpoints import key_of
@@ -65,8 +74,10 @@ class AgUiResumePayload(BaseModel):
     reason: str = ""
 
 
-class _InvalidRunInput(CountermandError):
+class _InvalidRunInput(RequestDenied):
     """The input is not one that this agent can run."""
+
+    status = 422
 
 
 async def run_agent(call: RequestContext, given: RunAgentInput) -> Response:
@@ -107,17 +118,20 @@ class AgUiRun:
         yield RunStartedEvent(thread_id=thread_id, run_id=run_id, protocol_version=PROTOCOL_VERSION)
         self._record_client_messages()
         try:
-            async for update in _follow(self.call, accepted):
+            async for update in _follow(self.call, accepted, self._told_of(accepted)):
                 if isinstance(update, str):
                     for event in self._text_events(accepted, update):
                         yield event
                     continue
 
-                for event in self._saga_events(update):
+                steps = self._steps_by_call(update)
+                for event in self._saga_events(update, steps):
                     yield event
-                requests = self._open_requests(update)
-                if requests or not update.running:
-                    outcome = _outcome(update, requests)
+                interrupts = self._interrupts(steps)
+                if interrupts or not update.running:
+                    if self._answer_id:
+                        yield TextMessageEndEvent(message_id=self._answer_id)
+                    outcome = _outcome(update, interrupts)
                     yield RunFinishedEvent(thread_id=thread_id, run_id=run_id, outcome=outcome, usage=_usage(update))
                     return
         except EXPECTED as error:
@@ -132,19 +146,30 @@ class AgUiRun:
             elif isinstance(message, ToolMessage):
                 self._results_sent.add(message.tool_call_id)
 
-    def _open_requests(self, saga: SagaView) -> list[ApprovalRequest]:
+    def _told_of(self, accepted: AcceptedTurn) -> str:
+        """The words of a turn that the client has got before an interrupt."""
+        answers = [message for message in self.given.messages if isinstance(message, AssistantMessage)]
+        return "".join(answer.content or "" for answer in answers if answer.id.startswith(f"{accepted.saga_id}:"))
+
+    def _interrupts(self, steps: dict[str, StepView]) -> list[Interrupt]:
         """Return the approvals for which a saga waits. A view may be older than the decisions that resumed this run."""
-        waiting = [step.approval for step in saga.steps if step.approval]
-        return [request for request in waiting if request.id not in self._decided_approvals]
+        return [
+            _interrupt(step.approval, call_id)
+            for call_id, step in steps.items()
+            if step.approval and step.approval.id not in self._decided_approvals
+        ]
 
     async def _say(self) -> AcceptedTurn:
         """Send the client's last user message. The session has the earlier ones already."""
         user_messages = [message for message in self.given.messages if isinstance(message, UserMessage)]
-        text = user_messages[-1].content if user_messages else None
-        if not isinstance(text, str) or not text.strip():
-            raise _InvalidRunInput("the last user message must be a text")
+        content = user_messages[-1].content if user_messages else ""
+        parts = [TextPart(text=content)] if isinstance(content, str) else content
+        text = "\n".join(part.text for part in parts if isinstance(part, TextPart))
+        if not text.strip():
+            raise _InvalidRunInput("the last user message must have a text")
 
-        message = SendMessageRequest(text=text, by=self.call.user.name)
+        files = tuple(_attachment(part.source) for part in parts if not isinstance(part, TextPart))
+        message = SendMessageRequest(text=text, attachments=files, by=self.call.user.name)
         # A client that repeats a run sends the same id, so its message runs only once.
         key = key_of(self.call, default=self.given.run_id)
         chat = await sessions.chat_of(self.call, self.given.thread_id)
@@ -169,12 +194,40 @@ class AgUiRun:
             yield TextMessageStartEvent(message_id=self._answer_id, role="assistant")
         yield TextMessageContentEvent(message_id=self._answer_id, delta=words)
 
-    def _saga_events(self, saga: SagaView) -> Iterator[BaseEvent]:
-        """Yield the events for a saga's new state: the answer's end, new calls and results, and a snapshot."""
-        if not saga.running and self._answer_id:
-            yield TextMessageEndEvent(message_id=self._answer_id)
+    def _steps_by_call(self, saga: SagaView) -> dict[str, StepView]:
+        """Return the steps that can be told, by the ids of their tool calls.
+
+        An id is made of the call's tool and arguments. A number would not do: while a call waits for its approval, it
+        is no step yet, and another call may get the number at which it is shown.
+        """
+        steps: dict[str, StepView] = {}
+        repeats = Counter[str]()
         for step in saga.steps:
-            yield from self._step_events(f"{saga.id}:{step.no}", step)
+            if step.started or step.approval:
+                digest = hashlib.sha256(json.dumps(step.args, sort_keys=True).encode()).hexdigest()[:12]
+                call = f"{saga.transaction}:{step.tool}:{digest}"
+                repeats[call] += 1
+                steps[f"{call}:{repeats[call]}"] = step
+        if saga.running:
+            return steps
+
+        # No history has the arguments of a call that was never made, such as one that its approver has rejected.
+        for step in saga.steps:
+            if step.outcome and not step.started:
+                of_tool = f"{saga.transaction}:{step.tool}:"
+                announced = [each for each in self._calls_sent - steps.keys() if each.startswith(of_tool)]
+                steps[min(announced, default=f"{of_tool}{step.no}")] = step
+        return steps
+
+    def _saga_events(self, saga: SagaView, steps: dict[str, StepView]) -> Iterator[BaseEvent]:
+        """Yield the events for a saga's new state: new calls and results, and a snapshot."""
+        for call_id, step in steps.items():
+            yield from self._step_events(call_id, step)
+        if not saga.running:
+            # A client would take a call without a result, such as a withdrawn one, for a tool that it has to run.
+            for call_id in sorted(self._calls_sent - self._results_sent - steps.keys()):
+                if call_id.startswith(f"{saga.transaction}:"):
+                    yield _result(call_id, "no result")
         if saga.steps:
             yield ActivitySnapshotEvent(
                 message_id=f"{saga.id}:saga", activity_type=ACTIVITY, content=saga.model_dump(mode="json"), replace=True
@@ -182,8 +235,6 @@ class AgUiRun:
 
     def _step_events(self, call_id: str, step: StepView) -> Iterator[BaseEvent]:
         """Yield a step's call and its result, each only once."""
-        if step.started is None and step.outcome is None and step.approval is None:
-            return  # The step's arguments are not in the history yet.
         if call_id not in self._calls_sent:
             self._calls_sent.add(call_id)
             yield ToolCallStartEvent(tool_call_id=call_id, tool_call_name=step.tool)
@@ -193,21 +244,37 @@ class AgUiRun:
             self._results_sent.add(call_id)
             # A customer gets no result, and a call that was refused, or whose outcome is unknown, has none.
             content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}".removesuffix(": ")
-            yield ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
+            yield _result(call_id, content)
 
 
-async def _follow(call: RequestContext, accepted: AcceptedTurn) -> AsyncGenerator[SagaView | str]:
-    """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
+def _result(call_id: str, content: str) -> ToolCallResultEvent:
+    return ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
+
+
+def _attachment(source: PartSource) -> JsonObject:
+    """Convert a file of a message. One that is only named is rejected: the server fetches nothing for its clients."""
+    if not isinstance(source, DataSource):
+        raise _InvalidRunInput(f"a message's file has the source {source.type!r}: send its content, as 'data'")
+    try:
+        name = f"attachment{mimetypes.guess_extension(source.mime_type.partition(';')[0]) or ''}"
+        return file_block(name, b64decode(source.value, validate=True))
+    except (CountermandError, ValueError):
+        raise _InvalidRunInput(
+            f"a message's file of the type {source.mime_type!r} can't be read: send a common type, in base64"
+        ) from None
+
+
+async def _follow(call: RequestContext, accepted: AcceptedTurn, streamed: str) -> AsyncGenerator[SagaView | str]:
+    """Yield the turn's saga whenever it changes, and its words after ``streamed``. The last item is the ended saga."""
     session = accepted.saga_id.rpartition("/")[0]
     sources = {"turns": await open_topic(call, f"session:{session}")}
-    streamed = ""
     announced: set[str] = set()
     async for change in call.site.topics.follow(sources, expires=call.user.expires):
         value = json.loads(change.value)
         if change.key == f"words/{accepted.saga_id}":
             # The value has all words so far. After a reconnection to Redis it begins again, and is skipped until it
             # has caught up.
-            if value.startswith(streamed):
+            if value.startswith(streamed) and value != streamed:
                 yield value.removeprefix(streamed)
                 streamed = value
         elif change.key == f"turn/{accepted.turn}":
@@ -271,21 +338,21 @@ def _decision(entry: ResumeEntry) -> ApprovalInput:
 
 
 def _outcome(
-    saga: SagaView, requests: list[ApprovalRequest]
+    saga: SagaView, interrupts: list[Interrupt]
 ) -> RunFinishedInterruptOutcome | RunFinishedCancelledOutcome | RunFinishedSuccessOutcome:
-    if requests:
-        return RunFinishedInterruptOutcome(interrupts=[_interrupt(request) for request in requests])
+    if interrupts:
+        return RunFinishedInterruptOutcome(interrupts=interrupts)
     return RunFinishedCancelledOutcome() if saga.cancelled else RunFinishedSuccessOutcome()
 
 
-def _interrupt(request: ApprovalRequest) -> Interrupt:
+def _interrupt(request: ApprovalRequest, call_id: str) -> Interrupt:
     """Convert an approval request to an interrupt. Its id has the call's digest, so an answer fits only this call."""
     cost = f" It costs {request.cost}." if request.cost else ""
     return Interrupt(
         id=f"{request.id}@{request.digest}",
         reason="approval",
         message=f"{request.agent or 'The saga'} wants to call {request.tool}.{cost} Undo: {request.undo}",
-        tool_call_id=request.id,
+        tool_call_id=call_id,
         response_schema=AgUiResumePayload.model_json_schema(),
         expires_at=request.expires.isoformat(),
         metadata={"request": as_json(request)},

@@ -14,6 +14,7 @@ from ag_ui.core import (
     RunFinishedOutcome,
     RunFinishedSuccessOutcome,
     TextMessageContentEvent,
+    ToolCallResultEvent,
     ToolCallStartEvent,
 )
 from ag_ui_validate.pytest_plugin import assert_valid_agui
@@ -71,7 +72,27 @@ async def approve_and_resume(served: Served, session: str) -> None:
     answer: JsonValue = {"interruptId": interrupt.id, "status": "resolved", "payload": {"approved": True}}
     resumed = await run_agent(served, session, {"resume": [answer]})
     assert isinstance(outcome_of(resumed), RunFinishedSuccessOutcome)
+    assert interrupt.tool_call_id in [each.tool_call_id for each in resumed if isinstance(each, ToolCallResultEvent)]
     assert "payments.capture" in await served.world.operations()
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ({"type": "url", "value": "https://example.com/a.png"}, "send its content"),
+        ({"type": "data", "value": "not base64", "mimeType": "image/png"}, "in base64"),
+        ({"type": "data", "value": "b2sK", "mimeType": "image/unheard-of"}, "a common type"),
+    ],
+)
+async def test_a_message_whose_file_is_unusable_is_rejected(source: JsonValue, advice: str, served: Served) -> None:
+    parts = [{"type": "text", "text": served.order()}, {"type": "image", "source": source}]
+    run = {"threadId": "files", "runId": "1", "messages": [{"id": "1", "role": "user", "content": parts}]}
+
+    async with httpx2.AsyncClient(headers=HEADERS) as client:
+        answer = await client.post(f"{served.url}/agui", json=run)
+
+    assert answer.status_code == 422
+    assert advice in answer.text
 
 
 async def test_streams_end_with_their_token_although_nothing_happens(served: Served) -> None:
