@@ -41,6 +41,7 @@ from countermand.agents.langgraph.stream_chunks import StreamChunkFormat
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
 from countermand.agents.langgraph.threads.thread import WRITER
 from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
+from countermand.agents.langgraph.transaction.message_forms import in_form_of
 from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller
@@ -429,7 +430,7 @@ class _SagaStream:
         added = []
         if isinstance(messages, list):
             added = notice_messages(messages, report, finished.notice)
-            state = {**state, "messages": [*messages, *added]}
+            state = {**state, "messages": [*messages, *in_form_of(messages, added)]}
             if STRUCTURED_RESPONSE in state:
                 # It was written before the rollback, and may confirm what is undone.
                 state[STRUCTURED_RESPONSE] = None
@@ -447,7 +448,7 @@ class _SagaStream:
         # Without a state, the notice is all that the caller gets.
         added = added or notice_messages([], report, finished.notice)
         yield from self._chunks.of_notice(added[-1])
-        yield from self._chunks.of("updates", {WRITER: {"messages": added}})
+        yield from self._chunks.of("updates", {WRITER: {"messages": in_form_of(messages or (), added)}})
         if run.open_interrupts:
             yield from self._chunks.of("updates", {"__interrupt__": run.open_interrupts})
         yield from self._chunks.of("values", state or {"messages": added}, run.open_interrupts)

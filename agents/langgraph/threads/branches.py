@@ -22,7 +22,7 @@ from datetime import datetime
 from itertools import dropwhile
 from typing import Any, Literal, NamedTuple
 
-from langchain_core.messages import BaseMessage, HumanMessage, ToolMessage
+from langchain_core.messages import ToolMessage
 from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
@@ -37,11 +37,8 @@ from countermand.agents.langgraph.threads.thread import (
     saga_ref_of,
     without_repeats,
 )
-from countermand.agents.langgraph.transaction.rollback_notices import (
-    notice_messages,
-    texts_of,
-    unanswered_calls,
-)
+from countermand.agents.langgraph.transaction.message_forms import in_form_of, is_from_user, unanswered_calls
+from countermand.agents.langgraph.transaction.rollback_notices import notice_messages, texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.history.runs import all_steps
@@ -524,18 +521,18 @@ class ThreadUpdater:
         if not missing:
             return
 
-        whole_turns = list(dropwhile(lambda message: not isinstance(message, HumanMessage), missing))
-        added: Sequence[BaseMessage]
+        whole_turns = list(dropwhile(lambda message: not is_from_user(message), missing))
+        added: Sequence[object]
         if whole_turns:
             # Providers reject a conversation in which a call has no answer.
             open_calls = unanswered_calls(known)
             answers = [ToolMessage("not run", tool_call_id=call_id, name=name) for call_id, name in open_calls.items()]
-            added = [*answers, *whole_turns]
+            added = [*in_form_of(known, answers), *whole_turns]
         else:
             # The newest run began in the middle of that one, whose answers can't follow their calls any more.
             effects = await _in_effect(await self.transaction.engine.client(), saga.id)
             notice, _ = await texts_of(self.transaction, saga, earlier=True)
-            added = notice_messages(known, saga, notice) if effects else []
+            added = in_form_of(known, notice_messages(known, saga, notice)) if effects else []
         if added:
             await self.thread.append(added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
 

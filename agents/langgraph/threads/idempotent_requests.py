@@ -29,7 +29,7 @@ from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import branches
 from countermand.agents.langgraph.threads.previous_saga import is_open, is_over
 from countermand.agents.langgraph.threads.thread import CheckpointSagaRef, GraphThread, StartingCheckpoint
-from countermand.agents.langgraph.transaction.rollback_notices import last_turn
+from countermand.agents.langgraph.transaction.message_forms import last_turn
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
 from countermand.saga.client.loop_bridge import WaitingCaller

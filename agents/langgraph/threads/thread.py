@@ -26,9 +26,7 @@ from functools import lru_cache
 from typing import Any, Literal, Self, cast
 
 from langchain_core.messages import (
-    AIMessage,
     BaseMessage,
-    HumanMessage,
     RemoveMessage,
     ToolMessage,
     convert_to_messages,
@@ -56,12 +54,14 @@ from countermand.agents.langgraph.internals import (
     missing_nodes,
     pending_interrupts,
 )
-from countermand.agents.langgraph.transaction.rollback_notices import (
+from countermand.agents.langgraph.transaction.message_forms import (
     in_form_of,
+    is_from_model,
+    is_from_user,
     last_turn,
-    notice_messages,
     unanswered_calls,
 )
+from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, Overloaded
 from countermand.saga.model.reports import SagaReport
@@ -463,12 +463,13 @@ class GraphThread:
         """Answer the model's last calls as not made: providers reject a conversation in which a call has no answer."""
         if "messages" not in self.graph.channels:
             return
-        calls = unanswered_calls(await self.messages(caller))
+        messages = await self.messages(caller)
+        calls = unanswered_calls(messages)
         answers = [
             ToolMessage(_NOT_MADE, tool_call_id=call_id, name=name, status="error") for call_id, name in calls.items()
         ]
         if answers:
-            await self.append(answers, caller, {"run_id": run_id or uuid.uuid4().hex})
+            await self.append(in_form_of(messages, answers), caller, {"run_id": run_id or uuid.uuid4().hex})
 
     async def messages(self, caller: WaitingCaller) -> list[Any]:
         """Read the ``messages`` of the thread's state."""
@@ -546,14 +547,14 @@ class GraphThread:
         # Providers reject a message between a call and its answer.
         may_append = not unanswered_calls(messages)
         # After a breakpoint, an update has added the user's next message already.
-        awaits_message = begins_turn and not any(isinstance(last, HumanMessage) for last in messages[-1:])
+        awaits_message = begins_turn and not any(map(is_from_user, messages[-1:]))
         if not (ends_turn or awaits_message):
             turn = last_turn(messages)
         elif may_append:
             turn = len(messages)
         else:
             # The turn ends with the call of a tool that asks the user. The notice must follow the undone calls.
-            turn = max(index for index, message in enumerate(messages) if isinstance(message, AIMessage))
+            turn = max(index for index, message in enumerate(messages) if is_from_model(message))
         wanted = [*messages[:turn], *added, *messages[turn:]]
         # Only the state's own reducer knows how its messages are replaced, so all ways are tried on a copy.
         for update in (added, [RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):

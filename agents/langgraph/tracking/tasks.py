@@ -62,7 +62,7 @@ from countermand.agents.langgraph.tracking.completion import AgentNode, Completi
 from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
 from countermand.agents.langgraph.tracking.pauses import PauseTracker, waits_for_call
-from countermand.agents.langgraph.transaction.rollback_notices import unanswered_calls
+from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.adapters.saga_tool import DECLARED, TASK, current_scope, error_in, message_in
 

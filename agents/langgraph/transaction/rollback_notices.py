@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 
 from countermand.agents.langgraph.deduplication.across_sagas import first_part_of, report_of_run, rest_of
+from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.saga.history.runs import all_steps
@@ -119,22 +120,6 @@ def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:
     return " ".join(sentences)
 
 
-def last_turn(messages: Sequence[object]) -> int:
-    """Return the index of the user's last message, or 0 if there is none."""
-    return max((index for index, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
-
-
-def unanswered_calls(messages: Sequence[object]) -> dict[str, str]:
-    """The tools of the model's last calls that have no answer, by the ids of the calls."""
-    unanswered: dict[str, str] = {}
-    for message in messages:
-        if isinstance(message, AIMessage):
-            unanswered = {call["id"] or "": call["name"] for call in message.tool_calls}
-        elif isinstance(message, ToolMessage):
-            unanswered.pop(message.tool_call_id, None)
-    return unanswered
-
-
 def notice_messages(messages: Sequence[object], report: SagaReport, notice: str) -> list[BaseMessage]:
     """Return the messages that add a rollback's notice to a conversation; none if it has that notice already."""
     last = as_notice(AIMessage(notice, id=f"{report.id}-{report.state}"), NoticeKind.ROLLBACK)
@@ -146,12 +131,3 @@ def notice_messages(messages: Sequence[object], report: SagaReport, notice: str)
         for call_id, name in unanswered_calls(messages).items()
     ]
     return [*answers, last]
-
-
-def in_form_of(messages: Sequence[object], notices: Sequence[BaseMessage]) -> Sequence[object]:
-    """Convert notices to plain dicts if a conversation has only those, as when its nodes call a provider's SDK."""
-    if set(map(type, messages)) != {dict}:
-        return notices
-    converted = [{"role": "assistant", "content": notice.text} for notice in notices]
-    # A provider may reject an id, so only its text shows that the conversation ends with a notice already.
-    return [notice for notice in converted if notice != messages[-1]]

@@ -1,0 +1,122 @@
+"""Reads and extends a conversation in the form in which its graph keeps it.
+
+That is LangChain's messages, or a provider's own if the graph's nodes call its SDK. Every provider rejects a
+conversation in which a tool call has no answer, and each has its own form for the two::
+
+                        a call                              its answer
+    OpenAI's chat       an item of ``tool_calls``           a message with the role ``tool``
+    OpenAI's responses  a ``function_call``                 a ``function_call_output``
+    Anthropic           a ``tool_use`` in the content       a user's message with a ``tool_result``
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+
+
+class _Call(NamedTuple):
+    """A call's tool, and the function that makes a plain answer from the call's id and a text."""
+
+    tool: str
+    answer: Callable[[str, str], dict[str, object]]
+
+
+def is_from_user(message: object) -> bool:
+    """Whether the user has written a message."""
+    return isinstance(message, HumanMessage) or (_field(message, "role") == "user" and not _answered_by(message))
+
+
+def is_from_model(message: object) -> bool:
+    """Whether a message is the model's answer, or one of its calls."""
+    return _is_answer(message) or bool(_calls_in(message))
+
+
+def last_turn(messages: Sequence[object]) -> int:
+    """Return the index of the user's last message, or 0 if there is none."""
+    return max((index for index, message in enumerate(messages) if is_from_user(message)), default=0)
+
+
+def unanswered_calls(messages: Sequence[object]) -> dict[str, str]:
+    """The tools of the model's last calls that have no answer, by the ids of the calls."""
+    return {call_id: call.tool for call_id, call in _unanswered(messages).items()}
+
+
+def in_form_of(messages: Sequence[object], added: Sequence[BaseMessage]) -> Sequence[object]:
+    """Convert notices, and answers to a conversation's calls, to plain dicts if the conversation is a provider's."""
+    is_plain = any(isinstance(message, dict) for message in messages)
+    if not is_plain or any(isinstance(message, BaseMessage) for message in messages):
+        return added
+    calls = _unanswered(messages)
+    converted = [
+        calls[message.tool_call_id].answer(message.tool_call_id, message.text)
+        if isinstance(message, ToolMessage)
+        else {"role": "assistant", "content": message.text}
+        for message in added
+    ]
+    # A provider may reject an id, so only its text shows that the conversation ends with a notice already.
+    return [message for message in converted if message != messages[-1]]
+
+
+def _unanswered(messages: Sequence[object]) -> dict[str, _Call]:
+    calls: dict[str, _Call] = {}
+    for message in messages:
+        if _is_answer(message):
+            calls = {}
+        calls |= _calls_in(message)
+        for call_id in _answered_by(message):
+            calls.pop(call_id, None)
+    return calls
+
+
+def _is_answer(message: object) -> bool:
+    return isinstance(message, AIMessage) or _field(message, "role") in ("assistant", "ai")
+
+
+def _calls_in(message: object) -> dict[str, _Call]:
+    if _field(message, "type") == "function_call":
+        return {_field(message, "call_id"): _Call(_field(message, "name"), _function_call_output)}
+    calls = {
+        _field(call, "id") or "": _Call(_field(_field(call, "function") or call, "name"), _tool_message)
+        for call in _field(message, "tool_calls") or ()
+    }
+    uses = {_field(use, "id"): _Call(_field(use, "name"), _tool_result) for use in _blocks(message, "tool_use")}
+    return calls | uses
+
+
+def _answered_by(message: object) -> list[str]:
+    if _field(message, "type") == "function_call_output":
+        return [_field(message, "call_id")]
+    call_id = _field(message, "tool_call_id")
+    if call_id is not None:
+        return [call_id]
+    return [_field(result, "tool_use_id") for result in _blocks(message, "tool_result")]
+
+
+def _tool_message(call_id: str, text: str) -> dict[str, object]:
+    return {"role": "tool", "tool_call_id": call_id, "content": text}
+
+
+def _function_call_output(call_id: str, text: str) -> dict[str, object]:
+    return {"type": "function_call_output", "call_id": call_id, "output": text}
+
+
+def _tool_result(call_id: str, text: str) -> dict[str, object]:
+    # Anthropic joins consecutive messages of one role, so each result may have its own.
+    result = {"type": "tool_result", "tool_use_id": call_id, "content": text, "is_error": True}
+    return {"role": "user", "content": [result]}
+
+
+def _blocks(message: object, kind: str) -> list[object]:
+    """The blocks of one type in a plain message's content. LangChain's messages list their calls themselves."""
+    content = _field(message, "content")
+    if isinstance(message, BaseMessage) or not isinstance(content, list):
+        return []
+    return [block for block in cast("list[object]", content) if _field(block, "type") == kind]
+
+
+def _field(item: object, name: str) -> Any:  # noqa: ANN401 - the providers define these types
+    """A field of a dict, or of an object that an SDK has returned; None if it has none."""
+    if isinstance(item, Mapping):
+        return cast("Mapping[str, object]", item).get(name)
+    return getattr(item, name, None)
