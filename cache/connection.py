@@ -26,7 +26,7 @@ from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import Sentinel
 from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import RedisClusterException, RedisError, ResponseError
 
 from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.model.types import FrozenModel
@@ -35,6 +35,9 @@ from countermand.saga.storage.envelope import Cipher
 ResultT = TypeVar("ResultT")
 
 log = masking_logger(__name__)
+
+REDIS_ERRORS = (RedisError, RedisClusterException, OSError)
+"""What a failing Redis raises. The errors of a cluster are no ``RedisError``, and a timeout is an ``OSError``."""
 
 _RESERVE = """
 local time = redis.call('TIME')
@@ -138,7 +141,7 @@ class RedisConnection:
         if self._probe is not None:
             self._probe.cancel()
             await asyncio.wait({self._probe})
-        with suppress(RedisError, OSError):
+        with suppress(*REDIS_ERRORS):
             await self._client.close()
 
     async def run(self, command: Callable[[], Awaitable[ResultT]]) -> ResultT:
@@ -191,7 +194,7 @@ class RedisConnection:
             # The server responds, so an error such as no memory or no permission does not open the circuit.
             self._last_error = _describe(error)
             raise RedisUnavailable(self._last_error) from error
-        except (RedisError, OSError, TimeoutError) as error:
+        except REDIS_ERRORS as error:
             if not self._fired_late(limit):
                 self._count_failure(error)
             raise RedisUnavailable(_describe(error)) from error
@@ -239,7 +242,7 @@ class RedisConnection:
             async with asyncio.timeout(self._options.connect_timeout):
                 # Open all connections now, so that no operation spends its budget on connecting.
                 await asyncio.gather(*(self._ping() for _ in range(self._options.connections)))
-        except (RedisError, OSError, TimeoutError) as error:
+        except REDIS_ERRORS as error:
             self._last_error = _describe(error)
             self._next_probe = asyncio.get_running_loop().time() + self._options.open_for
             return
@@ -377,6 +380,8 @@ def _options(url: str, socket_timeout: float) -> dict[str, Any]:
         "protocol": 2,
         # The circuit breaker decides about retries.
         "retry": Retry(NoBackoff(), 0),
+        # Each reader of a feed blocks a connection. Beyond redis-py's limit of 100, Redis would count as down.
+        "max_connections": 2**31,
         "socket_timeout": socket_timeout,
         "socket_connect_timeout": socket_timeout,
     }

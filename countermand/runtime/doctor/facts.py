@@ -15,7 +15,7 @@ from typing import NamedTuple
 from pydantic import ValidationError
 from pydantic_core import PydanticUndefined
 from redis.asyncio import RedisCluster
-from redis.exceptions import NoPermissionError, RedisError
+from redis.exceptions import NoPermissionError
 from temporalio.api.common.v1 import Payload
 from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
@@ -24,7 +24,7 @@ from temporalio.envconfig import ClientConfigProfile
 
 from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import ServedGraph, queue_of_runs
-from countermand.cache.connection import make_client
+from countermand.cache.connection import REDIS_ERRORS, make_client
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
 from countermand.runtime.client import connect, load_profile
 from countermand.runtime.databases import log_location, salts_location
@@ -379,7 +379,7 @@ async def _redis(url: str) -> RedisFacts | str:
     except NoPermissionError:
         # Redis responds, but this user may not run INFO. The cache works without that command.
         return RedisFacts(url=shown, version="of unknown version", memory_limit=0, policy="")
-    except (RedisError, OSError) as error:
+    except REDIS_ERRORS as error:
         return f"{shown} can't be used ({type(error).__name__}: {error})"
     finally:
         await client.close()

@@ -10,6 +10,7 @@ from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import FeedDisconnected, FeedEvent
 from countermand.saga.storage.envelope import EnvelopeCodec
+from countermand.testing.servers import until
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 
 KEY = "cm:{default/s1}:feed"
@@ -36,6 +37,20 @@ async def test_events_are_read_in_order_and_after_an_id(feed: SessionFeed) -> No
 
 async def test_an_empty_feed_has_no_events(feed: SessionFeed) -> None:
     assert await feed.read("s1") == ()
+
+
+async def test_many_waiting_readers_all_get_an_event(
+    feed: SessionFeed, connection: RedisConnection, raw: Redis
+) -> None:
+    readers = asyncio.gather(*(take(1, feed.tail("s1")) for _ in range(150)))
+
+    async def all_wait() -> bool:
+        return (await raw.info("clients"))["connected_clients"] >= 150 or bool(connection.status.opened)
+
+    await until(all_wait)
+    await feed.append("s1", "step", {"n": 0})
+
+    assert {type(event) for (event,) in await readers} == {FeedEvent}
 
 
 async def test_a_tail_returns_existing_and_new_events(feed: SessionFeed) -> None:

@@ -169,6 +169,18 @@ async def test_a_cluster_of_three_keeps_each_session_on_one_node(cluster: list[R
     assert all(count > 0 and count % 2 == 0 for count in held)
 
 
+async def test_a_cluster_that_is_gone_is_a_miss(cluster: list[RedisServer]) -> None:
+    url = "redis+cluster://" + ",".join(f"{HOST}:{node.port}" for node in cluster)
+    async with RedisConnection(url, PATIENT) as connection:
+        for node in cluster:
+            node.kill()
+
+        assert await ContextCache(connection).latest("s1") is None
+        assert not await connection.open()
+    async with RedisConnection(url, PATIENT) as later:
+        assert "cannot be connected" in (later.status.last_error or "")
+
+
 @pytest.mark.parametrize(
     ("url", "message"),
     [
