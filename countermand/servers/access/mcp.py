@@ -19,6 +19,7 @@ from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import Principal
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.failures import response_to
+from countermand.servers.access.oidc import IdentityProviderUnavailable
 from countermand.servers.access.users import AuthenticatedUser, Permission, RequestDenied
 
 MAX_REQUEST_BYTES = 4 * 2**20
@@ -50,6 +51,8 @@ def http_config(
         host_origin_protection="auto",
         max_request_body_size=MAX_REQUEST_BYTES,
     )
+    # This one comes before the SDK's check of the token.
+    app.add_middleware(_answering_denials)
     return uvicorn.Config(app, ws="none", lifespan="on", log_level="warning", timeout_graceful_shutdown=2)
 
 
@@ -64,9 +67,24 @@ class _BearerTokenVerifier(TokenVerifier):
     async def verify_token(self, token: str) -> AccessToken | None:
         try:
             user = await self._access.identify(token)
+        except IdentityProviderUnavailable:
+            # After a 401, a client would discard a token that may well be valid.
+            raise
         except RequestDenied:
             return None
         return AccessToken(token=token, client_id=f"{user.tenant}/{user.name}", scopes=[], claims=user.model_dump())
+
+
+def _answering_denials(app: ASGIApp) -> ASGIApp:
+    """Wrap an app so that a request that it denies gets the denial's status."""
+
+    async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await app(scope, receive, send)
+        except RequestDenied as error:
+            await response_to(error)(scope, receive, send)
+
+    return answer
 
 
 def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIApp:
@@ -76,13 +94,9 @@ def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIA
         user = caller() if scope["type"] == "http" else None
         # A request without a user may pass here, because the SDK rejects it.
         if user:
-            try:
-                access.admit(user, Permission.INSPECT)
-                # If only one tenant is served, a user of another tenant gets a 404.
-                user.check(Permission.INSPECT, Ownership.of(Principal(tenant=tenant or user.tenant)), "server")
-            except RequestDenied as error:
-                await response_to(error)(scope, receive, send)
-                return
+            access.admit(user, Permission.INSPECT)
+            # If only one tenant is served, a user of another tenant gets a 404.
+            user.check(Permission.INSPECT, Ownership.of(Principal(tenant=tenant or user.tenant)), "server")
         await app(scope, receive, send)
 
     return admit

@@ -3,14 +3,14 @@
 import math
 import time
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import httpx2
 from authlib.common.errors import AuthlibBaseError
 from authlib.integrations.starlette_client import StarletteIntegration, StarletteOAuth2App
 from joserfc import jwt
 from joserfc.errors import InvalidKeyIdError, JoseError
-from joserfc.jwk import KeySet
+from joserfc.jwk import Key, KeySet, import_key
 from joserfc.jws import JWSRegistry
 from pydantic import BaseModel, JsonValue
 
@@ -27,7 +27,8 @@ from countermand.settings import Settings
 
 # Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
 _SIGNATURES = JWSRegistry(
-    algorithms=["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "Ed25519"],
+    # Most providers call Ed25519 by its older name, EdDSA.
+    algorithms=["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "Ed25519", "EdDSA"],
     # A token's header may have fields that the library does not know.
     strict_check_header=False,
 )
@@ -116,7 +117,13 @@ class IdentityProvider:
 
     async def _keys_newer_than(self, seconds: float) -> KeySet:
         if time.monotonic() - self._keys_read > seconds:
-            self._keys = KeySet.import_key_set(await self._client.fetch_jwk_set(force=True))
+            published = await self._client.fetch_jwk_set(force=True)
+            usable: list[Key] = []
+            for key in published["keys"]:
+                # One key of an unknown type or curve must not lock everybody out (RFC 7517, section 5).
+                with suppress(JoseError, KeyError, ValueError):
+                    usable.append(import_key(key))
+            self._keys = KeySet(usable)
             self._keys_read = time.monotonic()
         return self._keys
 

@@ -7,18 +7,21 @@ from collections.abc import AsyncGenerator
 
 import httpx2
 import pytest
+import uvicorn
 from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
+from starlette.responses import Response
 
 from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
-from countermand.cli.options.http_server import listen, serve_app, url_of
+from countermand.cli.options.http_server import listen, load_access_control, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import AuthenticatedUser, RequestQuotas, UserRole, token_hash
 from countermand.servers.mcp_sessions import TOOL_RULES
+from countermand.settings import Settings
 from tests.support.contexts import context
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import RedisServer
@@ -68,6 +71,20 @@ async def test_over_http_a_client_without_the_token_is_rejected(url: str, token:
         answer = await http.post(url, json=LIST_TOOLS, headers=headers)
     assert answer.status_code == 401
     assert "s1" not in answer.text
+
+
+async def test_an_outage_of_the_identity_provider_does_not_make_a_client_drop_its_token(
+    cache: ContextCache, feed: SessionFeed
+) -> None:
+    with listen() as provider, listen() as listener:
+        access = load_access_control(Settings(oidc_issuer=url_of(provider)), None, {})
+        down = uvicorn.Config(Response(status_code=502), log_config=None, lifespan="off")
+        config = http_config(create_server(Sessions(), cache, feed), access, TOOL_RULES)
+        async with serve_app(down, provider), serve_app(config, listener), httpx2.AsyncClient() as http:
+            headers = {"Authorization": "Bearer a.b.c"}
+            answer = await http.post(f"{url_of(listener)}/mcp", json=LIST_TOOLS, headers=headers)
+
+    assert answer.status_code == 503
 
 
 async def test_over_http_a_request_from_another_origin_is_rejected(url: str) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import uvicorn
 from joserfc import jwt
-from joserfc.jwk import ECKey, KeySet, OctKey
+from joserfc.jwk import ECKey, OctKey, OKPKey
 from starlette.responses import JSONResponse
 
 from countermand.cli.commands.cluster import token
@@ -33,6 +33,9 @@ from countermand.servers.access.users import (
 from countermand.settings import Settings
 
 KEY = ECKey.generate_key(parameters={"kid": "ours"})
+EDWARDS = OKPKey.generate_key("Ed25519", parameters={"kid": "edwards"})
+UNKNOWN_CURVE = {"kty": "EC", "crv": "BP-256", "kid": "brainpool", "x": "AA", "y": "AA"}
+"""A key that a client does not understand must be ignored (RFC 7517, section 5)."""
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +43,8 @@ async def issuer() -> AsyncGenerator[str]:
     """A provider with one document, which is both its configuration and its keys."""
     with listen() as listener:
         url = url_of(listener)
-        document = JSONResponse({"issuer": url, "jwks_uri": url, **KeySet([KEY]).as_dict(private=False)})
+        keys = [KEY.as_dict(private=False), EDWARDS.as_dict(private=False), UNKNOWN_CURVE]
+        document = JSONResponse({"issuer": url, "jwks_uri": url, "keys": keys})
         async with serve_app(uvicorn.Config(document, log_config=None, lifespan="off"), listener):
             yield url
 
@@ -62,6 +66,17 @@ async def test_user_role_and_tenant_come_from_claims(access: AccessControl, issu
     user = await access.identify(issued(issuer, {}))
 
     assert (user.name, user.role, user.tenant) == (f"ada{issuer_suffix(issuer)}", UserRole.APPROVER, "acme")
+
+
+@pytest.mark.filterwarnings("ignore:EdDSA is deprecated")
+@pytest.mark.parametrize("algorithm", ["EdDSA", "Ed25519"])
+async def test_an_edwards_signature_is_accepted_by_either_name(
+    access: AccessControl, issuer: str, algorithm: str
+) -> None:
+    claims = jwt.decode(issued(issuer, {}), KEY, algorithms=["ES256"]).claims
+    signed = jwt.encode({"alg": algorithm, "kid": "edwards"}, claims, EDWARDS, algorithms=[algorithm])
+
+    assert (await access.identify(signed)).tenant == "acme"
 
 
 @pytest.mark.parametrize("name", ["ada", "a" * 64])
