@@ -166,7 +166,7 @@ async def terminate(step: StepContext, result: LaunchedInstances | None) -> Undo
     if may_still_appear or any(instance.state.name != "terminated" for instance in listed):
         return Pending(reference=f"{ids[0]}@{began}", deadline=PENDING_DEADLINE, message="the instances to shut down")
     if not listed:
-        return UndoResult(effective=False, detail="they were already terminated")
+        return UndoResult(effective=False, detail="EC2 no longer lists them")
     return UndoResult(effective=True, detail=f"terminated {', '.join(_result(listed).instance_ids)}")
 
 
