@@ -126,7 +126,7 @@ async def all_at_once(scenario: str, sagas: Countermand, agent: Any, runs: int) 
 
     if scenario == "batch":
         lines = [f"Ticket {number}" for number in range(runs)]
-        reports = await sagas.arun_batch(lines, graph=sagas.serve(agent, name="tickets"))
+        reports = await sagas.arun_batch(lines, graph=sagas.serve(agent, name="tickets"), again=True)
         endings.update(str(line.ending) for line in reports)
     elif scenario == "chats":
         served = sagas.serve(agent, name="tickets")

@@ -12,7 +12,7 @@ Whatever leaves the user's intent unclear, such as two rows with one id, raises 
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Self
@@ -43,7 +43,6 @@ from countermand.saga.model.masking import CARD_NUMBER, SECRET, masked, masked_j
 from countermand.saga.model.types import Principal
 
 _MAX_REQUEST_BYTES = 65_536
-_MAX_ATTEMPTS = 100
 _NEVER_STORED = "it seems to have a card number or a key, which is never stored: pass a reference"
 
 _MAX_CELL = 32_767
@@ -66,20 +65,16 @@ _LOST_DIGITS = re.compile(r"-?\d([.,]\d+)?(E\+\d\d+|e\+[1-9]\d+)")
 _REMARK = re.compile(r"[.,;!?(\n][^.,;!?(\n:{}]+: *\{([^{}]+)\}(?= *([.,;!?)\n]|$))")
 """A field with its own label, as in ``. Note: {note}``. If it is empty, the rest of the prompt means the same."""
 
-_AMOUNT = re.compile(r"\W*\d[\d\W]*(\w{1,3})?")
+_AMOUNT = re.compile(r"[A-Z]{0,3}\W*\d[\d\W]*(\w{1,3})?")
 
 
-class InvalidValue(ValueError):
-    """A line can't run because of one of its fields."""
+class _InvalidValue(ValueError):
+    """A line can't run. The arguments are a field, and what is wrong with it."""
 
-    def __init__(self, field: str, reason: str) -> None:
-        super().__init__(reason)
-        self.field = field
 
-    def in_line(self, number: int) -> InvalidBatchLine:
-        """The problem of that line. The reason may quote the file, so it is masked, and cut to one short line."""
-        reason = _storable(as_one_line(self))[:300]
-        return InvalidBatchLine(number=number, field=self.field[:80], reason=reason)
+def _problem(number: int, field: str, reason: str) -> InvalidBatchLine:
+    # The reason may quote the file.
+    return InvalidBatchLine(number=number, field=field[:80], reason=_storable(as_one_line(reason))[:300])
 
 
 @dataclass(frozen=True)
@@ -107,34 +102,23 @@ class BatchFile:
         """Why the others can't."""
         return [line.problem for line in self.lines if line.problem]
 
-    def checked(self, check: Callable[[BatchLine], None]) -> Self:
-        """Return a copy in which the lines for which ``check`` raises ``InvalidValue`` are invalid."""
-
-        def checked_line(line: BatchLine) -> BatchLine:
-            try:
-                check(line)
-            except InvalidValue as error:
-                return line.model_copy(update={"problem": error.in_line(line.number)})
-            return line
-
-        return replace(self, lines=[line if line.problem else checked_line(line) for line in self.lines])
-
     def with_valid_contexts(self, graph: ServedGraph, principal: Principal) -> Self:
         """Return a copy in which the lines whose context does not fit the graph's schema are invalid."""
         schema = graph.context_schema
 
-        def check(line: BatchLine) -> None:
+        def checked(line: BatchLine) -> BatchLine:
             try:
                 with_line_values(schema, context_for(schema, line.principal_in(principal)), line.context)
             except (TypeError, ValueError) as error:
-                raise InvalidValue("context", as_one_line(error)) from error
+                return line.model_copy(update={"problem": _problem(line.number, "context", as_one_line(error))})
+            return line
 
-        return self.checked(check)
+        return replace(self, lines=[line if line.problem else checked(line) for line in self.lines])
 
     def require_all_valid(self) -> None:
         """Raise ``BatchInvalid`` for the first invalid line."""
-        for first in self.bad:
-            raise BatchInvalid(f"{self.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
+        if bad := self.bad:
+            raise BatchInvalid(f"{self.name}:{bad[0].number}: {bad[0].field}: {bad[0].reason}; nothing was started")
 
 
 def read_batch(content: bytes, wording: Wording, *, name: str, encoding: str = "utf-8") -> BatchFile:
@@ -162,7 +146,11 @@ def _lines_of(sheet: Sheet, wording: Wording) -> list[BatchLine]:
     if not 0 < len(sheet.rows) <= MAX_LINES:
         raise BatchInvalid(f"it has {len(sheet.rows):,} rows below its header, but a batch has 1 to {MAX_LINES:,}")
     lines: dict[str, BatchLine] = {}
-    for line in map(LineReader(sheet, wording).line_of, sheet.rows):
+    reader = LineReader(sheet, wording)
+    storable = lru_cache(maxsize=4096)(_storable)
+    for row in sheet.rows:
+        texts = (cell if isinstance(cell, str) else "" if cell is None else json.dumps(cell) for cell in row.cells)
+        line = reader.line_of(row, (*map(storable, texts, sheet.header),))
         if (first := lines.setdefault(line.id, line)) is not line:
             same = f"the same id, {line.shown_id[:80]!r}, in {wording.templates.id or 'the column id'}"
             advice = "remove one, or make the id of several columns, as in --id '{order}-{line}'"
@@ -174,10 +162,9 @@ class LineReader:
     """Makes the lines of a sheet's rows, in their order. Raises ``BatchInvalid`` if the columns don't fit."""
 
     def __init__(self, sheet: Sheet, wording: Wording) -> None:
-        self._header = sheet.header
         self._wording = wording
-        # With a prompt, "model" may well be that of a car.
-        self._options = ["model", "max_attempts"] if wording.prompt is None else []
+        # With a prompt, "model" may well be that of a car. Its check may read a script, for thousands of lines.
+        self._options = {} if wording.prompt else {"model": lru_cache(_model), "max_attempts": _attempts}
 
         names = [*map(field_name, sheet.header)]
         needed = fields_in(wording.every_template)
@@ -193,53 +180,46 @@ class LineReader:
         amounts = {name for name in remarks if any(_AMOUNT.fullmatch(str(self._cell(row, name))) for row in sheet.rows)}
         self._required = {*(Counter(needed) - Counter(remarks)), *amounts}
         self._occurrences: Counter[str] = Counter()
-        # The check may read a script, and thousands of lines may name the same model.
-        self._check_model = lru_cache(maxsize=256)(_check_model)
 
-    def line_of(self, row: Row) -> BatchLine:
-        """The line of the next row."""
-        texts = (cell if isinstance(cell, str) else "" if cell is None else json.dumps(cell) for cell in row.cells)
-        cells = [text and _storable(text, name) for name, text in zip(self._header, texts, strict=False)]
+    def line_of(self, row: Row, cells: tuple[str, ...] = ()) -> BatchLine:
+        """The line of the next row, which keeps ``cells`` for the batch's result."""
         templates = self._wording.templates
-        given_id, user = "", None
+        given_id = ""
+        fields: dict[str, object] = {"number": row.number, "text": "", "cells": cells}
         try:
             # These come first, so that an invalid line can be corrected by its id, and erased with its user.
             given_id = self._filled(self._wording.id, row)
-            user = None if templates.user is None else account_of(self._filled(templates.user, row))
-            fields = self._request_of(row)
-            request = [fields["text"], user, fields["configurable"], fields["context"]]
+            fields["user"] = None if templates.user is None else account_of(self._filled(templates.user, row))
+            fields |= self._request_of(row)
+            for name, parse in self._options.items():
+                if option := str(self._value(row, name)):
+                    fields[name] = parse(option)
+            request = [fields[name] for name in ("text", "user", "configurable", "context")]
             content = json.dumps(request, sort_keys=True) if templates.of_request else str(fields["text"])
-        except InvalidValue as error:
-            fields = {"text": "", "problem": error.in_line(row.number)}
+        except _InvalidValue as error:
+            fields["problem"] = _problem(row.number, *error.args)
             content = json.dumps(cells)
 
         self._occurrences[content] += not given_id
         line_id = line_id_of(given_id) if given_id else default_id(content, self._occurrences[content])
         label = "" if given_id == line_id else _storable(given_id)
-        fields |= {"number": row.number, "id": line_id, "label": label, "user": user, "cells": cells}
-        return BatchLine.model_validate(fields)
+        return BatchLine.model_validate({**fields, "id": line_id, "label": label})
 
     def _request_of(self, row: Row) -> dict[str, object]:
-        """The fields of a row's line that say what it asks for, and how it is run."""
+        """The fields of a row's line that say what it asks for."""
         templates = self._wording.templates
         text = self._filled(self._wording.text, row).strip()
         configurable = {key: self._typed(each, row) for key, each in templates.configurable.items()}
         context = {field: self._typed(each, row) for field, each in templates.context.items()}
         if len(text) > MAX_TEXT or len(str([text, configurable, context]).encode()) > _MAX_REQUEST_BYTES:
-            raise InvalidValue("text", f"the limit is {MAX_TEXT:,} characters, and {_MAX_REQUEST_BYTES:,} bytes in all")
+            raise _InvalidValue(
+                "text", f"the limit is {MAX_TEXT:,} characters, and {_MAX_REQUEST_BYTES:,} bytes in all"
+            )
         for name, value in (("text", text), *configurable.items(), *context.items()):
             # An order number can look like a card number. If it were masked, a tool would act on the placeholder.
             if masked(str(value)) != str(value):
-                raise InvalidValue(name, _NEVER_STORED)
-        options = {name: str(self._value(row, name)) for name in self._options}
-        model, attempts = self._check_model(options.get("model", "")), _attempts(options.get("max_attempts", ""))
-        return {
-            "text": text,
-            "configurable": configurable,
-            "context": context,
-            "model": model,
-            "max_attempts": attempts,
-        }
+                raise _InvalidValue(name, _NEVER_STORED)
+        return {"text": text, "configurable": configurable, "context": context}
 
     def _filled(self, template: str, row: Row) -> str:
         return PLACEHOLDER.sub(lambda field: str(self._value(row, field_name(field[1]))), template)
@@ -257,9 +237,9 @@ class LineReader:
     def _value(self, row: Row, name: str) -> JsonValue:
         value = self._cell(row, name)
         if value == "" and name in self._required:
-            raise InvalidValue(name, "the cell is empty, but the request needs it: fill it in")
+            raise _InvalidValue(name, "the cell is empty, but the request needs it: fill it in")
         if reason := _why_unusable(value):
-            raise InvalidValue(name, reason)
+            raise _InvalidValue(name, reason)
         return value
 
 
@@ -272,7 +252,7 @@ def _why_unusable(value: JsonValue) -> str:
     if _FAILED_FORMULA.fullmatch(text):
         return f"{text[:60]} is a formula that has failed, or was not calculated: correct it in the spreadsheet"
     if _LOST_DIGITS.fullmatch(text):
-        return f"the spreadsheet has dropped the digits of {text[:60]}: format the column as text, and enter it again"
+        return f"{text[:60]} may have lost digits in a spreadsheet: format the column as text, and enter it again"
     # A batch's result has these in place of a secret.
     return _NEVER_STORED if CARD_NUMBER in text or SECRET in text else ""
 
@@ -282,20 +262,18 @@ def _storable(text: str, column: str = "") -> str:
     return str(masked_json(_INVALID.sub("\ufffd", text[:_MAX_CELL]), column))
 
 
-def _attempts(text: str) -> int | None:
-    if text and not (re.fullmatch(r"[0-9]{1,3}", text) and 1 <= int(text) <= _MAX_ATTEMPTS):
-        raise InvalidValue("max_attempts", f"use a whole number from 1 to {_MAX_ATTEMPTS}, not {text[:60]!r}")
-    return int(text) if text else None
+def _attempts(text: str) -> int:
+    if not re.fullmatch(r"[1-9][0-9]?|100", text):
+        raise _InvalidValue("max_attempts", f"use a whole number from 1 to 100, not {text[:60]!r}")
+    return int(text)
 
 
-def _check_model(name: str) -> str | None:
+def _model(name: str) -> str:
     """Check the model that a line names. A batch may come from anyone, so it must not make a worker read files."""
-    if not name:
-        return None
     if uses_file(name):
-        raise InvalidValue("model", f"{name.partition(':')[0]} models use files: name them with --model instead")
+        raise _InvalidValue("model", f"{name.partition(':')[0]} models use files: name them with --model instead")
     try:
         check_model_name(name)
     except ModelUnavailable as error:
-        raise InvalidValue("model", str(error)) from error
+        raise _InvalidValue("model", str(error)) from error
     return name

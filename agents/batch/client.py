@@ -166,7 +166,10 @@ async def start(
     is_aborted = run is not None and run.status not in _NOT_ABORTED
     if is_aborted or not batch.state.after(batch.changes(items)).is_active:
         items = await amend(batch, items, lines)
-    elif not is_same_file(items, lines):
+    elif is_same_file(items, lines):
+        # The lines keep their cells, which may be from a file with other columns.
+        settings = settings.model_copy(update={"columns": batch.state.settings.columns})
+    else:
         raise BatchConflict(
             f"batch {batch_id!r} is running with other lines: pause it first ('countermand batch pause {batch_id}')"
         )

@@ -1,6 +1,7 @@
 """Starts a file as a batch. The command, ``run_batch`` and the page all do that here, and so share one rule.
 
-A line has run if a batch of its tenant has run the same id and request, or the same row in another wording.
+A line has run if a batch of its tenant has run the same id and request, or if the same application has run its row in
+another wording.
 """
 
 import hashlib
@@ -51,7 +52,7 @@ async def start_file(
             f"this is the result of batch {file.result_of!r}, and only that batch knows which of its rows have run: "
             "continue it, or remove those rows and the column result_batch"
         )
-    lines = await with_known_rows(client, settings.principal.tenant, file)
+    lines = await with_known_rows(client, file, tenant=settings.principal.tenant, task_queue=task_queue)
     of_file = {"refuse_duplicates": True, "wordings": (file.wording,), "columns": file.columns}
     settings = settings.model_copy(update=of_file)
     return await batches.start(client, batch_id, lines, settings, task_queue=task_queue, retry=retry, again=again)

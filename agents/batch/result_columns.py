@@ -24,7 +24,7 @@ def without_results(sheet: Sheet, *, is_escaped: bool) -> tuple[Sheet, str]:
     if "result_batch" not in names:
         return sheet, ""
     place = names.index("result_batch")
-    batches = sorted({str(cell).strip() for row in sheet.rows for cell in row.cells[place : place + 1]} - {""})
+    batches = sorted({str(cell or "").strip() for row in sheet.rows for cell in row.cells[place : place + 1]} - {""})
     if len(batches) > 1:
         raise BatchInvalid(f"it has the results of {batches[0]!r} and {batches[1]!r}: run each batch's rows apart")
 

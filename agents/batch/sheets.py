@@ -9,7 +9,9 @@ import csv
 import io
 import json
 import re
+import sys
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Context, Decimal
 from itertools import chain, islice
@@ -24,7 +26,6 @@ from countermand.agents.batch.workbooks import MAX_UNPACKED_BYTES, is_workbook, 
 MAX_FILE_BYTES = 64_000_000
 
 _TOP_ROWS = 100
-_BYTES_PER_CELL = 8
 _TOTAL = re.compile(r"(grand |sub)?(totals?|totale|totaal|sum|summe|suma|gesamt|итого|合计|合計):?")
 
 
@@ -75,7 +76,7 @@ def _decode(content: bytes, encoding: str) -> str:
 
 
 def _read_workbook(content: bytes, needed: set[str]) -> Sheet:
-    sheets = {title: _filled(map(Row._make, enumerate(rows, 1))) for title, rows in visible_sheets(content)}
+    sheets = {title: _filled(map(Row._make, enumerate(rows, 1))) for title, rows in visible_sheets(content).items()}
     tops = {title: [*islice(rows, _TOP_ROWS)] for title, rows in sheets.items()}
     match [title for title, top in tops.items() if any(_is_header(row.cells, needed) for row in top)]:
         case [title]:
@@ -129,18 +130,15 @@ def _read_jsonl(text: str, needed: set[str]) -> Sheet:
         return Row(number, [*map(record.get, columns)])
 
     lines = enumerate(io.StringIO(text, newline=None), 1)
-    rows = [*_filled(row_of(number, line) for number, line in lines if line.strip())]
+    rows = [*_filled((row_of(number, line) for number, line in lines if line.strip()), keeps_blank=True)]
     if not _is_header([*columns], needed):
         raise _no_header([Row(row.number, [*columns]) for row in rows[:1]], needed)
     return Sheet([*columns], rows)
 
 
 def _unique_fields(pairs: Sequence[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
-    record: dict[str, JsonValue] = {}
-    for key, value in pairs:
-        if key in record:
-            raise ValueError(f"{key[:80]!r} appears twice")
-        record[key] = value
+    if len(record := dict(pairs)) < len(pairs):
+        raise ValueError(f"{Counter(key for key, _ in pairs).most_common(1)[0][0][:80]!r} appears twice")
     return record
 
 
@@ -157,17 +155,17 @@ def _exact_number(digits: str) -> float | str:
 _JSON = json.JSONDecoder(object_pairs_hook=_unique_fields, parse_float=_exact_number, parse_constant=lambda _: None)
 
 
-def _filled(rows: Iterable[Row]) -> Iterator[Row]:
-    """Leave out the blank rows, and stop as soon as there is too much."""
+def _filled(rows: Iterable[Row], *, keeps_blank: bool = False) -> Iterator[Row]:
+    """Leave out the blank rows, unless somebody has written them out. Stop as soon as there is too much."""
     size = count = 0
     for row in rows:
-        text = "".join([str(cell) for cell in row.cells if cell is not None])
+        text = "".join(map(str, row.cells))
         # With a few bytes, a workbook can repeat a long text, or a million empty cells.
-        size += len(text) + _BYTES_PER_CELL * (len(row.cells) + 1)
+        size += len(text) + sys.getsizeof(row.cells)
         if size > MAX_UNPACKED_BYTES or count > MAX_LINES + _TOP_ROWS:
             limits = f"{MAX_LINES:,} rows or {MAX_UNPACKED_BYTES:,} bytes of cells"
             raise BatchInvalid(f"it has more than {limits}: split it into several batches")
-        if text.strip():
+        if keeps_blank or text.strip():
             count += 1
             yield row
 
@@ -188,7 +186,7 @@ def _table(rows: Sequence[Row], needed: set[str]) -> Sheet:
         if _width(cells[named:]):
             advice = "name it, or put quotes around a cell that has the separator"
             raise BatchInvalid(f"column {_width(cells)} has a value, but no name: {advice}", number)
-    label = next(filter(None, map(field_name, rows[-1].cells)), "")
+    label = next((field_name(cell) for cell in rows[-1].cells if cell), "")
     if len(below) > 1 and _TOTAL.fullmatch(label):
         raise BatchInvalid(f"the last row begins with {label!r}, so it may be a sum: remove it", rows[-1].number)
     return Sheet([*map(str, header.cells)], below)

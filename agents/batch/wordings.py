@@ -1,12 +1,11 @@
 """Recognizes the rows of a file that an earlier batch has turned into other requests.
 
 Say a user adds "please" to the prompt, and runs the same file again. Each line now has another text, and so another
-digest. So the file is also read with the wordings of the tenant's earlier batches. If one of them gives a digest that
-a stored line has, the new line is ``known_as`` that digest, and the check for duplicates takes the two for one line.
+digest. So the file is also read with the wordings of the application's earlier batches. If one of them gives a digest
+that a stored line has, the new line is ``known_as`` that digest, and the check for duplicates takes the two for one.
 """
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -23,10 +22,16 @@ from countermand.saga.records import jobs
 from countermand.saga.records.shared_database import database_of
 
 
-async def with_known_rows(client: Client, tenant: str, file: BatchFile) -> list[BatchLine]:
+async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_queue: str) -> list[BatchLine]:
     """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording."""
+    wordings = [file.wording]
+    for state in await load_states(client, tenant):
+        # If another application makes other requests of the same rows, it does another job with them.
+        if state.task_queue == task_queue:
+            wordings += state.settings.wordings or await _inferred_wordings(client, state, file)
+
     numbers: dict[str, int] = {}
-    for earlier in await _other_wordings(client, tenant, file):
+    for earlier in distinct(wordings)[1:]:
         # The wording of another kind of file names columns that this one lacks.
         with suppress(BatchInvalid):
             numbers |= await asyncio.to_thread(_numbers_by_request, file.sheet, earlier)
@@ -38,14 +43,6 @@ async def with_known_rows(client: Client, tenant: str, file: BatchFile) -> list[
 def _numbers_by_request(sheet: Sheet, wording: Wording) -> dict[str, int]:
     lines = map(LineReader(sheet, wording).line_of, sheet.rows)
     return {line.request_digest: line.number for line in lines if not line.problem}
-
-
-async def _other_wordings(client: Client, tenant: str, file: BatchFile) -> Sequence[Wording]:
-    """The wordings of a tenant's batches that differ from the file's, each once."""
-    wordings = [file.wording]
-    for state in await load_states(client, tenant):
-        wordings += state.settings.wordings or await _inferred_wordings(client, state, file)
-    return distinct(wordings)[1:]
 
 
 async def _inferred_wordings(client: Client, state: BatchState, file: BatchFile) -> list[Wording]:

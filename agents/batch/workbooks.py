@@ -7,13 +7,13 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 from zipfile import ZipFile
 
 from openpyxl import load_workbook
 from openpyxl.styles.numbers import FORMAT_DATE_XLSX14, FORMAT_DATE_XLSX22
-from xlfmt import format_value
+from xlfmt import format_value  # pyright: ignore[reportUnknownVariableType]
 
 from countermand.agents.batch.lines import BatchInvalid
 
@@ -33,48 +33,49 @@ def is_workbook(content: bytes) -> bool:
     return content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0"))
 
 
-def visible_sheets(content: bytes) -> list[tuple[str, Iterator[list[str]]]]:
-    """Each sheet's title, and its rows. This, and reading the rows, may raise ``BatchInvalid``."""
-    with _reading():
+def visible_sheets(content: bytes) -> dict[str, Iterator[list[str]]]:
+    """The rows of each sheet, by its title. This, and reading them, may raise ``BatchInvalid``."""
+    with _as_invalid():
         size = sum(part.file_size for part in ZipFile(io.BytesIO(content)).infolist())
     if size > MAX_UNPACKED_BYTES:
         raise BatchInvalid(f"it unpacks to {size:,} bytes, but the limit is {MAX_UNPACKED_BYTES:,}: split it")
-    with _reading():
-        # openpyxl gives either the values or the formulas. Only both show that a formula was never calculated.
-        load = partial(load_workbook, read_only=True, keep_links=False)
-        values, formulas = load(io.BytesIO(content), data_only=True), load(io.BytesIO(content))
-        return [(each.title, _rows(each, formulas[each.title])) for each in values if each.sheet_state == "visible"]
+    # openpyxl warns of what it would drop if it saved the workbook.
+    warnings.filterwarnings("ignore", module=r"openpyxl\.(worksheet\._reader|reader|styles\.stylesheet)")
+    with _as_invalid():
+        # It gives either the formulas or their results. Only both show that a formula was never calculated.
+        formulas = load_workbook(io.BytesIO(content), read_only=True, keep_links=False)
+        values = load_workbook(io.BytesIO(content), read_only=True, keep_links=False, data_only=True)
+        return {each.title: _rows(each, values[each.title]) for each in formulas if each.sheet_state == "visible"}
 
 
 @contextmanager
-def _reading() -> Generator[None]:
+def _as_invalid() -> Generator[None]:
     try:
-        # openpyxl warns of what it would drop if it saved the workbook, and has no error of its own for a damaged one.
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            yield
+        yield
     except Exception as error:
+        # openpyxl has no error of its own for a damaged file.
         advice = "save it as XLSX or CSV, without a password"
         raise BatchInvalid(f"it can't be read as an Excel workbook ({str(error)[:80]}): {advice}") from error
 
 
-def _rows(values: Any, formulas: Any) -> Iterator[list[str]]:  # noqa: ANN401 - openpyxl's read-only classes are untyped
+def _rows(formulas: Any, values: Any) -> Iterator[list[str]]:  # noqa: ANN401 - openpyxl's read-only classes are untyped
     # Some programs state too small a size, which would cut the table off.
-    values.reset_dimensions()
     formulas.reset_dimensions()
-    rows = zip(values.iter_rows(), formulas.iter_rows(values_only=True), strict=True)
-    while True:
-        with _reading():
-            if (row := next(rows, None)) is None:
-                return
-            cells = [*map(_text_of, *row)]
-        yield cells
+    values.reset_dimensions()
+    calculated = enumerate(values.iter_rows())
+    with _as_invalid():
+        for number, row in enumerate(formulas.iter_rows()):
+            # A sheet without formulas is parsed only once.
+            has_formula = any(cell.data_type == "f" for cell in row)
+            results = next(cells for at, cells in calculated if at == number) if has_formula else row
+            yield [*map(_text_of, row, results)]
 
 
-def _text_of(cell: Any, formula: object) -> str:  # noqa: ANN401 - as above
-    if cell.value is not None:
-        return _shown(cell.value, cell.number_format)
-    # The result of a formula has a type, also if it is an empty text.
-    return str(getattr(formula, "text", formula)) if formula and cell.data_type == "n" else ""
+def _text_of(cell: Any, result: Any) -> str:  # noqa: ANN401 - as above
+    if result.value is not None:
+        return _shown(result.value, result.number_format)
+    # The result of a formula has a type, also if it is an empty text. An array formula is an object.
+    return str(getattr(cell.value, "text", cell.value)) if cell.value and result.data_type == "n" else ""
 
 
 @lru_cache(maxsize=4096, typed=True)
@@ -93,4 +94,4 @@ def _shown(value: str | float | datetime | time | timedelta, number_format: str)
         return f"{Decimal(f'{value:.{_DIGITS}g}'):f}"
     shown = format_value(value, number_format).strip()
     # Some formats show a negative amount only by its colour.
-    return f"-{shown}" if value < 0 and not {"-", "("} & {*shown} else shown
+    return f"-{shown}" if shown and value < 0 and not {"-", "("} & {*shown} else shown

@@ -6,6 +6,7 @@ batch that it corrects. If the request has an ``Idempotency-Key``, that key iden
 """
 
 import asyncio
+from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Base64Bytes, Field, JsonValue
@@ -13,9 +14,9 @@ from starlette.responses import JSONResponse, Response
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
-from countermand.agents.batch.batch_file import BatchFile, InvalidValue, read_batch
+from countermand.agents.batch.batch_file import BatchFile, read_batch
 from countermand.agents.batch.launch import default_batch_id, start_file
-from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.lines import BatchLine, InvalidBatchLine
 from countermand.agents.batch.result_sheet import as_csv, as_xlsx, read_result_sheet
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.store import BatchNotFound, load_batch
@@ -117,14 +118,16 @@ async def _read(call: RequestContext, upload: BatchUpload) -> BatchFile:
     wording = Wording(prompt=upload.prompt, templates=LineTemplates(id=upload.id))
     content = upload.base64 or upload.content.encode()
     file = await asyncio.to_thread(read_batch, content, wording, name=upload.name)
-    return file.checked(_check_no_options)
+    return replace(file, lines=[*map(_without_options, file.lines)])
 
 
-def _check_no_options(line: BatchLine) -> None:
+def _without_options(line: BatchLine) -> BatchLine:
     """Unlike on the command line, a line may choose neither its model nor its attempts."""
     for field, value in ("model", line.model), ("max_attempts", line.max_attempts):
         if value is not None:
-            raise InvalidValue(field, "the server chooses it: remove this field")
+            reason = "the server chooses it: remove this field"
+            return line.model_copy(update={"problem": InvalidBatchLine(number=line.number, field=field, reason=reason)})
+    return line
 
 
 async def _batch_id(call: RequestContext, upload: BatchUpload, file: BatchFile) -> str:

@@ -356,6 +356,8 @@ async def report(
         raise CommandError("a workbook needs a file: add --output result.xlsx", USAGE)
 
     async with reading_client() as (client, _):
+        # This comes first, so that the exit code is never better than the report.
+        now = await batches.status(client, batch)
         match chosen:
             case "csv":
                 written = as_csv(await read_result_sheet(client, batch))
@@ -365,7 +367,6 @@ async def report(
                 written = as_html(await read_report(client, batch)).encode()
             case _:
                 written = (in_json((await read_report(client, batch)).model_dump_json(indent=2)) + "\n").encode()
-        now = await batches.status(client, batch)
 
     if output is None:
         sys.stdout.write(visible(written.decode("utf-8-sig")))

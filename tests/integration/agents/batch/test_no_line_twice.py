@@ -80,6 +80,15 @@ async def test_a_batch_that_has_not_stored_its_wording_is_recognized_by_its_firs
     assert shop.ordered == ["refund 1041", "refund 1042"]
 
 
+async def test_another_application_may_make_other_requests_of_the_same_rows(shop: Shop) -> None:
+    shipping = read_batch(WITH_IDS.encode(), Wording(prompt="ship {order}"), name="a.csv")
+    await start_file(await shop.client(), "shipping", shipping, BatchSettings(graph=shop.graph), task_queue="another")
+
+    await run_file(shop, WITH_IDS, PLAIN)
+
+    assert shop.ordered == ["refund 1041", "refund 1042"]
+
+
 async def test_other_rows_with_the_same_ids_run(shop: Shop) -> None:
     await run_file(shop, WITH_IDS, PLAIN)
 

@@ -78,6 +78,17 @@ async def test_a_row_that_has_run_is_reported_as_such_after_it_was_broken_or_rem
     assert shop.ordered == ["desk '+1 555", "lamp +49 30"]
 
 
+async def test_cells_stay_in_their_columns_if_a_running_batch_gets_its_file_in_another_layout(shop: Shop) -> None:
+    client = await shop.client()
+    for content in b"No,Item,Phone\n1,lamp,7\n", b"Phone,Item,No\n7,lamp,1\n":
+        file = read_batch(content, WORDING, name="orders")
+        await start_file(client, shop.batch, file, BatchSettings(graph=shop.graph), task_queue="unserved")
+
+    result = await read_result_sheet(client, shop.batch)
+
+    assert (column(result, "No"), column(result, "result_ending")) == (["1"], ["queued"])
+
+
 def test_every_cell_stays_text() -> None:
     cells = ["=1+1", "#N/A", "007", "@SUM(A1)"]
 

@@ -1,6 +1,7 @@
 """The page in a real browser, judged by what it shows and by the providers' ledger."""
 
 import asyncio
+import csv
 import json
 import uuid
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from pydantic import BaseModel
 from redis.asyncio import Redis
 
 from countermand import Policy
+from countermand.agents.batch.result_sheet import as_xlsx
 from countermand.agents.models.scripted import ScriptStep
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.servers import until
@@ -308,6 +310,44 @@ async def test_a_batch_is_previewed_and_revoked(page: Page, served: Served, widt
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
     table = await page.request.get(await page.get_by_role("link", name="Download").get_attribute("href") or "")
     assert "partly_compensated" in await table.text()
+
+
+async def test_a_workbook_is_run_extended_and_downloaded_with_its_result(
+    page: Page, served: Served, tmp_path: Path
+) -> None:
+    orders = [[f"#{uuid.uuid4().hex[:8]}", served.order()] for _ in range(2)]
+
+    async def upload(rows: list[list[str]]) -> None:
+        content = as_xlsx([["Orders of January"], ["Order No", "Wish"], *rows])
+        await page.goto("/batches")
+        await page.get_by_label("New batch").set_input_files(
+            FilePayload(name="заказы.xlsx", mimeType="", buffer=content)
+        )
+        await expect(page.locator(".upload")).to_contain_text("no row has the columns 'text'")
+        await page.get_by_label("Request, unless").fill("{Wish}")
+        await page.get_by_label("Id, unless").fill("{Order No}")
+        await page.keyboard.press("Enter")
+        await expect(page.locator(".upload .fields")).to_contain_text(rows[0][1])
+        await page.get_by_role("button", name=f"Start {len(rows)} order").click()
+
+    await upload(orders[:1])
+    await page.wait_for_url("**/batches/*")
+    await expect(page.locator(".legend")).to_contain_text("1 committed")
+    await upload(orders)
+    await expect(page.locator(".upload")).to_contain_text("also has 1 line of this file")
+    assert Findings.model_validate((await Axe().run(page)).response).violations == []
+    await page.screenshot(path=tmp_path / "choice.png", full_page=True)
+    await page.get_by_role("button", name="Continue that batch").click()
+    await page.wait_for_url("**/batches/*")
+    await expect(page.locator(".legend")).to_contain_text("2 committed")
+    await expect(page.get_by_role("heading", name="заказы.xlsx")).to_be_visible()
+    await page.screenshot(path=tmp_path / "batch.png", full_page=True)
+
+    result = await page.request.get(await page.get_by_role("link", name="CSV").get_attribute("href") or "")
+    assert [row[:3] for row in csv.reader((await result.text()).splitlines()[1:])] == [
+        [*row, "committed"] for row in orders
+    ]
+    assert [entry.operation for entry in await served.world.ledger()].count("payments.capture") == 2
 
 
 @pytest.mark.gate

@@ -224,8 +224,9 @@ def test_only_a_remark_may_be_empty(prompt: str, runs: bool) -> None:
         (line(max_attempts=0), "max_attempts", "not '0'"),
         (line(model="stub:nobody"), "model", "persona 'nobody'"),
         ('{"id": "a", "text": NaN}\n', "text", "the cell is empty"),
+        (line(text=" "), "text", "the cell is empty"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_a_bad_line_is_reported_and_the_next_one_is_read(content: str, field: str, reason: str) -> None:
     file = read(content + line(id="good"))
