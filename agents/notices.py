@@ -17,7 +17,7 @@ from typing import Literal
 
 from pydantic import JsonValue
 
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.exception_formatting import as_one_line

@@ -22,7 +22,7 @@ from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.listing import search_sagas

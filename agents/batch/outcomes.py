@@ -15,8 +15,8 @@ from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import amounts_by_step
 from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.ledger.steps import amounts_by_step
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaState, StepReport

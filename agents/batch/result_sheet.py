@@ -18,8 +18,8 @@ from countermand.agents.batch.snapshot import read_snapshot
 from countermand.agents.batch.state import WITHDRAWN, BatchItem
 from countermand.agents.batch.store import ALL
 from countermand.saga.history.runs import read_closed
-from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.csv_escaping import without_formulas
 from countermand.saga.model.masking import masked_json
 

@@ -21,7 +21,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.records import jobs
 from countermand.saga.records.encryption import seal_all, unseal_all
 from countermand.saga.records.shared_database import database_of
-from countermand.saga.records.statements import microseconds
+from countermand.saga.records.timestamps import microseconds
 from countermand.saga.storage.envelope import StorageLocation
 
 P = ParamSpec("P")

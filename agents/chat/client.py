@@ -60,6 +60,8 @@ from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_tex
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import read_report
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.runs import describe_workflow, why_gone
 from countermand.saga.history.temporal_queries import (
@@ -78,8 +80,8 @@ from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
+from countermand.saga.recovery.revoking import NotRevocable
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.revocation.client import revoke
 
 _QUERY_TIMEOUT = timedelta(seconds=1)

@@ -44,8 +44,8 @@ from countermand.application.engine import ApplicationEngine, EngineRegistry, Wo
 from countermand.application.names import checked_id, default_name, task_queue_of
 from countermand.application.transaction_block import TransactionBlock
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, blocking
+from countermand.saga.history.load import all_steps
 from countermand.saga.history.owners import may_read_saga
-from countermand.saga.history.runs import all_steps
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.access import UNSET_SCOPE, Scope, UnsetScope, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused

@@ -37,11 +37,12 @@ from countermand.runtime.worker_versioning import deployment_of, stand_by
 from countermand.saga.execution.undo_verification import read_environment
 from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import CLIENT_OVERDUE, REVOKE
+from countermand.saga.model.ids import CLIENT_OVERDUE, RECOVERS, SETTLE_TYPE
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.namespace import missing_search_attributes
+from countermand.saga.recovery.send import first_round
 from countermand.settings import Queues, Settings, rates_in
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
@@ -281,13 +282,15 @@ class ApplicationEngine(TransactionEngine):
     async def _finish_others(self, client: Client) -> None:
         """Wait for the application's rollbacks. Short scripts would cut off those of a dead process each time."""
         running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
-        kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
+        kinds = f"WorkflowType IN ('ApplicationSaga', 'GraphTurn', '{SETTLE_TYPE}')"
         query = f"{running} AND {kinds} AND SagaState IN ('open', 'compensating')"
         async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
             is_rolling_back = saga.typed_search_attributes.get(SAGA_STATE) == SagaState.COMPENSATING
             is_about_to = CLIENT_OVERDUE in saga.raw_info.memo.fields
-            # An ``UndoSaga`` may also be the revocation of a committed saga, which no dead process has left behind.
-            if (is_rolling_back or is_about_to) and not saga.id.startswith(REVOKE):
+            if await saga.memo_value(RECOVERS, default=False):
+                await first_round(client, saga)
+            # Any other segment may run for days.
+            elif (is_rolling_back or is_about_to) and saga.workflow_type != SETTLE_TYPE:
                 await client.get_workflow_handle(saga.id).result()
 
     async def _serve(self) -> None:

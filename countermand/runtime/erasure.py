@@ -31,6 +31,7 @@ from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.audit.database import ReceiptRow
 from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.load import load
 from countermand.saga.history.owners import SESSION_TYPE
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
@@ -44,12 +45,20 @@ from countermand.saga.history.temporal_queries import (
 from countermand.saga.idempotency.once_per import anonymize_claims
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import AUDIT, BATCH_TYPE, COMPLETION, LATE, saga_id_of, workflow_ids_of
+from countermand.saga.model.ids import (
+    AUDIT,
+    BATCH_TYPE,
+    COMPLETION,
+    LATE,
+    SEGMENTS_OF_0_6,
+    SETTLE,
+    SegmentId,
+    saga_id_of,
+)
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import FrozenModel, Principal
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.store import records_of
-from countermand.saga.recovery.saga_reader import read_recorded_saga
 
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
@@ -231,13 +240,15 @@ async def _ended_runs(client: Client, owner: Principal, sagas: set[str]) -> list
     """Return the newest run of each saga's workflows. Raises ``ErasureRefused`` if one, or a batch, is running."""
     if batch := await find_unfinished_batch(client, owner):
         raise _still_open(f"batch {batch}")
-    workflow_ids: set[str] = set()
-    for saga in sagas:
-        # The saga's own workflow, its recovery, its revocation and its residuals. Each may have started one more
-        # workflow, which retries its append to the audit log.
-        for workflow_id in workflow_ids_of(saga):
-            workflow_ids.add(workflow_id)
-            workflow_ids.add(AUDIT + workflow_id)
+    workflow_ids = {f"{prefix}{saga}" for saga in sagas for prefix in ("", *SEGMENTS_OF_0_6)}
+    # Each workflow may have started more, which retry its appends to the audit log.
+    workflow_ids |= {AUDIT + workflow_id for workflow_id in workflow_ids}
+    async for run in client.list_workflows(
+        f"WorkflowId STARTS_WITH '{SETTLE}' OR WorkflowId STARTS_WITH '{AUDIT}{SETTLE}'"
+    ):
+        segment = SegmentId.parse(run.id.removeprefix(AUDIT))
+        if segment and not sagas.isdisjoint({segment.saga.saga_id, str(segment.saga)}):
+            workflow_ids.add(run.id)
     deliveries = await _deliveries_to(client, sagas)
     workflow_ids.update(run.id for run in deliveries)
 
@@ -258,9 +269,9 @@ async def _check_ended(client: Client, run: WorkflowExecution) -> None:
     if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
         # The workflow closed before its saga ended. A recovery still needs this history, unless it has finished the
         # saga already, or there is no step to undo.
-        saga = await read_recorded_saga(client, saga_id_of(run.id))
-        if saga and saga.steps and saga.state in UNFINISHED:
-            raise _still_open(saga.id)
+        ledger = await load(client, saga_id_of(run.id))
+        if ledger and ledger.saga.steps and ledger.saga.state in UNFINISHED:
+            raise _still_open(ledger.saga.id)
 
 
 async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecution]:

@@ -37,8 +37,8 @@ from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sa
 from countermand.runtime.worker_versioning import upgrading_runner
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.handing_over import find_later_segments
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.temporal_queries import StoredData
 from countermand.saga.idempotency.once_per import ActionFinder
 from countermand.saga.locks.activities import release_locks, request_locks
@@ -52,7 +52,7 @@ from countermand.saga.recovery.completion_delivery import deliver_completion, ho
 from countermand.saga.recovery.janitor import sweep_activity, sweeping
 from countermand.saga.recovery.namespace_database import register_database
 from countermand.saga.recovery.retry_activity import RetryActivity
-from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.recovery.settle import SettleSaga
 from countermand.saga.revocation.job import (
     RevocationCheck,
     RevocationJob,
@@ -168,10 +168,9 @@ class CountermandPlugin(SimplePlugin):
                 ChatSession,
                 BatchWorkflow,
                 StoredData,
-                UndoSaga,
                 RevocationJob,
                 RevocationCheck,
-                ResidualsWorkflow,
+                SettleSaga,
                 RetryActivity,
             ],
             activities=[
@@ -193,6 +192,7 @@ class CountermandPlugin(SimplePlugin):
                 revoke_chosen,
                 steps_of_all_runs,
                 newest_run,
+                find_later_segments,
                 find_earlier_saga,
                 ActionFinder(self.pipeline).find,
                 hold_lease,

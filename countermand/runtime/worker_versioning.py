@@ -44,7 +44,7 @@ from typing_extensions import override
 from countermand.runtime.safe_replays import ReplaySafeWorkflowRunner
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
 from countermand.saga.history.temporal_queries import StoredData, if_found, quoted
-from countermand.saga.model.ids import BATCH_TYPE
+from countermand.saga.model.ids import BATCH_TYPE, SETTLE_TYPE
 from countermand.saga.model.types import FrozenModel
 
 _LONG_LIVED = frozenset(
@@ -53,7 +53,7 @@ _LONG_LIVED = frozenset(
         "ChatSession",
         BATCH_TYPE,
         "StoredData",
-        "ResidualsWorkflow",
+        SETTLE_TYPE,
     }
 )
 """Workflows that outlive a build, and so move to the current one with their next task.

@@ -37,7 +37,7 @@ from countermand.agents.langgraph.calls.task_context import agent_in
 from countermand.agents.langgraph.tracking.model_calls import model_in, response_message
 from countermand.agents.models.finish_reasons import finish_of
 from countermand.agents.models.names import reports_finish_reason
-from countermand.saga.model.ids import BATCH_TYPE, saga_id_of
+from countermand.saga.model.ids import BATCH_TYPE, SETTLE_TYPE, saga_id_of
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import bound
 from countermand.saga.pipeline.spans import context_of, mark_failed, mark_saga_state, tracer
@@ -48,7 +48,7 @@ _WITHOUT_SPAN = frozenset(
         "ChatSession",
         BATCH_TYPE,
         "StoredData",
-        "ResidualsWorkflow",
+        SETTLE_TYPE,
         "RetryActivity",
     }
 )

@@ -26,7 +26,7 @@ from countermand.saga.model.activity_inputs import UNAVAILABLE
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import FrozenModel
-from countermand.saga.recovery.residuals_client import settled_or_watching
+from countermand.saga.recovery.following import settled_or_watching
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.isolation import isolated
 from countermand.testing.servers import DEADLINE

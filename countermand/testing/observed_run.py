@@ -6,10 +6,11 @@ from dataclasses import dataclass, field
 
 from temporalio.client import Client, WorkflowFailureError
 
+from countermand.saga.history.segments import read_state
+from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import LASTING, Residual, ResidualStatus, SagaReport, SagaState
-from countermand.saga.recovery.saga_reader import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, revoke_as
+from countermand.saga.recovery.revoking import NotRevocable, revoke_as
 from countermand.testing.fault_injection import FaultInjector, ObservedWrite
 from countermand.testing.harness import final_report
 from countermand.testing.provider_state import ProviderState

@@ -27,12 +27,10 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.client.admission import AdmissionPermit
 from countermand.saga.client.engine import ClientEngine
 from countermand.saga.client.workflow_handle import SagaWorkflowHandle
-from countermand.saga.execution.residuals_workflow import FINISHED
 from countermand.saga.history.restore_markers import STOPPED, was_held
 from countermand.saga.history.runs import APPLICATION_SAGA
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.errors import CountermandError, TemporalUnreachable
-from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import (
     LASTING,
     UNDONE,
@@ -47,7 +45,9 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import JsonObject
 from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.saga.policy.limits import SessionPolicyState
-from countermand.saga.recovery.residuals_client import settled_or_watching
+from countermand.saga.recovery.following import settled_or_watching
+from countermand.saga.recovery.revoking import revocation
+from countermand.saga.recovery.send import after_first_round, report_finished
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
@@ -257,11 +257,10 @@ class SagaClient:
     async def finish_by(self, saga_id: str) -> None:
         """Commit this saga, which has stopped after its pivot, because the saga ``saga_id`` has completed its run.
 
-        This saga's own workflow has ended. Its residuals workflow, which waits for an operator, takes the update.
+        This saga's own workflow has ended. Its next segment, which waits for an operator, takes the update.
         """
         client = await self._engine.client()
-        residuals = client.get_workflow_handle(f"{RESIDUALS}{self.id}")
-        await self._request(lambda _: if_found(residuals.execute_update(FINISHED, saga_id, result_type=SagaReport)))
+        await self._request(lambda _: report_finished(client, self.id, saga_id))
 
     async def result(self, identity: str) -> SagaReply:
         """The recorded result of a call."""
@@ -376,7 +375,7 @@ class SagaClient:
     async def _after_revocation(self, progress: ResumeState) -> ResumeState:
         """Replace a committed saga's report by that of its revocation, so that no replay gets revoked results."""
         client = await self._engine.client()
-        report = await if_found(client.get_workflow_handle(f"{REVOKE}{self.id}", result_type=SagaReport).result())
+        report = await after_first_round(client, self.id) if await revocation(client, self.id) else None
         if report is None or progress.ended is None:
             return progress
         return progress.model_copy(update={"ended": progress.ended.model_copy(update={"report": report})})
@@ -557,7 +556,7 @@ class SagaClient:
         if report.cause is not None and report.cause.kind is CauseKind.TERMINATED:
             # We start the recovery ourselves, because the janitor may come only after this process is gone.
             await recover(client, self.id, self._engine.options)
-            await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
+            await after_first_round(client, self.id)
             return
         latest = await settled_or_watching(client, report)
         if latest.state is SagaState.COMPENSATING:

@@ -2,7 +2,7 @@
 
 - State: ``step`` models one tool call, and ``step_state`` the phases of its life cycle.
 - Forward: ``step_runner`` takes a step to its outcome, ``step_locks`` locks it, and ``forward_recovery`` retries it.
-- Backward: ``rollback`` runs each ``undo`` in reverse order, and ``residuals_workflow`` finishes those that wait.
+- Backward: ``rollback`` runs each ``undo`` in reverse order, and ``handing_over`` passes on those that wait.
 - ``timers`` says when a pending call is polled next, and when a failed undo is tried again.
 - ``activity_scheduling`` schedules the activities. ``activities`` and ``undo_activities`` run in the worker, within
   ``activity_context``, and use ``results``, ``undoable`` and ``undo_verification``.

@@ -53,8 +53,8 @@ from countermand.saga.execution.undo_verification import (
     check_environment,
     finds_effect,
 )
-from countermand.saga.history.runs import StepPayloads, load_payloads
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.payloads import StepPayloads, load_payloads
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     INNER_VERDICTS,
     CallFailure,

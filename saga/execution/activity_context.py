@@ -20,11 +20,13 @@ from countermand.saga.model.activity_inputs import (
     CONFLICT,
     NOT_CALLED,
     REFUSED,
+    REQUEST_FAILED,
     UNAVAILABLE,
 )
 from countermand.saga.model.errors import (
     BrokenCallback,
     NotCalled,
+    RequestFailed,
     ToolRefused,
     ToolUnavailable,
     UndoConflict,
@@ -107,9 +109,8 @@ async def tool_errors() -> AsyncGenerator[None]:
         raise ApplicationError(message, conflict, type=CONFLICT, non_retryable=True, category=EXPECTED) from None
     except ToolRefused as error:
         message = truncated(well_formed(str(error)), _ERROR_BYTES)
-        details = [NOT_CALLED] if isinstance(error, NotCalled) else []
-        if isinstance(error, BrokenCallback):
-            details.append(BROKEN_CALLBACK)
+        kinds = {NotCalled: NOT_CALLED, BrokenCallback: BROKEN_CALLBACK, RequestFailed: REQUEST_FAILED}
+        details = [detail for kind, detail in kinds.items() if isinstance(error, kind)]
         raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=EXPECTED) from None
     except ToolUnavailable as error:
         _log_if_shortened(error)

@@ -23,7 +23,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     INNER_VERDICTS,
     NOT_LOST,
@@ -374,6 +374,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         before_resend=step.forward.outcome is None,
         is_forced=step.undo.is_forced,
         must_show=step.must_show,
+        reverted_at=step.undo.reverted_at,
         lands_within=lands_within if step.tool.undo_needs_locks else timedelta(),
     )
 

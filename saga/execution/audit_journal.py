@@ -32,10 +32,10 @@ from countermand.saga.audit.entries import (
 )
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import owned_by
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
-from countermand.saga.model.ids import AUDIT
+from countermand.saga.model.ids import append_id
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, CallOutcome, Principal
 from countermand.saga.model.workflow_helpers import recorded_flag, uninterrupted, workflow_logger
@@ -55,6 +55,7 @@ class AuditJournal:
         self._enabled = self._worker_has_log or workflow.unsafe.is_replaying()
         self._entries: list[AuditEntry] = []
         self._with_outcome: set[SagaStep] = set()
+        self._submissions = 0
 
     def record_message(self, text: str, *, by: str) -> None:
         """Record the message that the saga acts on. ``by`` is the sender's account."""
@@ -148,9 +149,10 @@ class AuditJournal:
         self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
 
         submitted = SagaAuditEntries(saga_id=self._saga_id, entries=tuple(self._entries))
-        # A workflow for residuals that is reopened closes again, and then submits only its new entries.
+        # A later segment closes its journal after each change, and submits only the new entries.
         self._entries = []
-        await uninterrupted(_append(submitted, record()))
+        self._submissions += 1
+        await uninterrupted(_append(submitted, record(), self._submissions))
 
     def _add(self, kind: type[AuditEntry], actor: str, step: SagaStep | None = None, /, **fields: object) -> None:
         """Add an entry, with its number, its time, and the number and key of ``step`` if it is about one."""
@@ -162,7 +164,7 @@ class AuditJournal:
         self._entries.append(kind.model_validate({**common, **fields}))
 
 
-async def _append(entries: SagaAuditEntries, closed: ClosedSaga | None) -> None:
+async def _append(entries: SagaAuditEntries, closed: ClosedSaga | None, submission: int) -> None:
     """Append the entries with one activity. If it fails, a workflow that outlives this one retries it.
 
     Not as a local activity: if its workflow task were lost, the log could say that a saga committed which did not.
@@ -176,17 +178,17 @@ async def _append(entries: SagaAuditEntries, closed: ClosedSaga | None) -> None:
             retry_policy=RetryPolicy(maximum_attempts=1),
         )
     except ActivityError:
-        await _retry_in_background(entries, closed)
+        await _retry_in_background(entries, closed, submission)
 
 
-async def _retry_in_background(entries: SagaAuditEntries, closed: ClosedSaga | None) -> None:
+async def _retry_in_background(entries: SagaAuditEntries, closed: ClosedSaga | None, submission: int) -> None:
     """Leave the append to a workflow that retries it, so that an outage of the log does not hold up the saga."""
     try:
         # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
         await workflow.start_child_workflow(
             RETRY_ACTIVITY,
             RetryActivityInput(activity=APPEND, args=(entries, closed)),
-            id=f"{AUDIT}{workflow.info().workflow_id}",
+            id=append_id(workflow.info().workflow_id, submission),
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,
             # By its owner, a revocation finds the record that it has to wait for.

@@ -14,15 +14,15 @@ A workflow reset rewinds the ledger, but not the effects of later calls. ``reset
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from functools import partial
+from collections.abc import Callable
 
 from pydantic import BaseModel
 from temporalio import workflow
 
+from countermand.saga.execution.handing_over import hand_over, later_segments
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.rollback import hold_residuals, roll_back, undo_all_steps
+from countermand.saga.execution.rollback import roll_back, stop_steps
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_runner import StepRunner
@@ -54,10 +54,9 @@ class SagaExecutor:
 
     Args:
         options: How the saga runs.
-        principal: On whose behalf it runs; a recovered saga keeps that of its steps.
+        principal: On whose behalf it runs.
         session: The conversation that it belongs to, if any.
         thread: The thread of the graph that it runs, if it has no session.
-        recovered: The id and the steps of a saga whose own workflow is gone, to undo it from this workflow.
         finishes_after_pivot: Whether steps ignore a cancel after the pivot. Off for agents, which must stay stoppable.
         keeps_calls: Says whether a failure now would leave the finished calls in effect, in place of a rollback.
     """
@@ -69,27 +68,23 @@ class SagaExecutor:
         principal: Principal = ANONYMOUS,
         session: str | None = None,
         thread: str = "",
-        recovered: tuple[str, list[SagaStep]] | None = None,
         finishes_after_pivot: bool = False,
         keeps_calls: Callable[[], bool] = lambda: False,
     ) -> None:
-        steps: list[SagaStep] = []
-        if recovered:
-            self.id, steps = recovered
-        else:
-            self.id = workflow.info().workflow_id
+        self.id = workflow.info().workflow_id
         self.options = options or SagaOptions()
-        self.principal = steps[0].call.principal if steps else principal
+        self.principal = principal
         self._session = session
         self._finishes_after_pivot = finishes_after_pivot
         self._keeps_calls = keeps_calls
 
-        self._ledger = SagaLedger(self.id, steps, self.options, self.principal)
+        self._ledger = SagaLedger(self.id, [], self.options, self.principal)
         self._ledger.thread = session or thread
         self.journal = self._ledger.journal
         self._runner = StepRunner(self._ledger)
         self._replacements: tuple[ReplacedCall, ...] = ()
         self._rollback: asyncio.Task[None] | None = None
+        self._report_of_later_segment: SagaReport | None = None
         # No other undo, no commit and no new call may overlap with a ``discard``.
         self._undoing = asyncio.Lock()
 
@@ -312,20 +307,25 @@ class SagaExecutor:
     async def rollback(self, cause: RollbackCause) -> SagaReport:
         """Stop all running steps and undo every effect in strict reverse order of start; no cancel interrupts it.
 
-        If the saga ``keeps_calls``, this undoes only the calls that have no known outcome.
+        If the saga ``keeps_calls``, this undoes only the calls that have no known outcome. A second call joins the
+        rollback that is under way, and a committed saga stays as it is.
         """
-        return await self._undo_and_close(cause, partial(roll_back, keeps_calls=self._keeps_calls))
+        if self._rollback is None and self.state is SagaState.OPEN:
+            self._ledger.fail(cause)
+            # A task of its own, so that cancelling the caller can't leave it half done.
+            self._rollback = asyncio.create_task(self._roll_back_and_close(), name=f"{self.id}:rollback")
+        if self._rollback is not None:
+            await uninterrupted(self._rollback)
+        return self.report()
 
     def require_four_eyes(self) -> None:
         """Store in the saga's record that a job which revokes it needs the confirmation of a second person."""
         self._ledger.four_eyes = True
 
-    async def revoke(self, cause: RollbackCause) -> SagaReport:
-        """Undo a committed saga, given as ``recovered``, in reverse order; irreversible effects are its residuals."""
-        return await self._undo_and_close(cause, undo_all_steps)
-
     def report(self) -> SagaReport:
         """Build a report of the saga's current state and steps."""
+        if self._report_of_later_segment is not None:
+            return self._report_of_later_segment
         cause = None if self._rollback is None else self._ledger.failure
         # In a saga that is open or has committed, an effect is intended, and so is no residual.
         has_residuals = self.state is not SagaState.OPEN and self.state not in LASTING
@@ -371,37 +371,40 @@ class SagaExecutor:
         if self._ledger.failure is not None:
             raise SagaFailed(self._ledger.failure)
 
-    async def _undo_and_close(
-        self, cause: RollbackCause, undo: Callable[[SagaLedger], Coroutine[None, None, None]]
-    ) -> SagaReport:
-        """Start the saga's only rollback, or join the rollback that is under way. A committed saga stays as it is.
-
-        The rollback is a task of its own, so that cancelling the caller can't leave it half done.
-        """
-        if self._rollback is None and self.state is SagaState.OPEN:
-            self._ledger.fail(cause)
-            self._rollback = asyncio.create_task(self._close_undone(undo), name=f"{self.id}:rollback")
-        if self._rollback is not None:
-            await uninterrupted(self._rollback)
-        return self.report()
-
-    async def _close_undone(self, undo: Callable[[SagaLedger], Coroutine[None, None, None]]) -> None:
-        """Run ``undo``, hand what it could not finish to the workflow for residuals, and close the saga."""
+    async def _roll_back_and_close(self) -> None:
         await self.wait_for_undos()
-        await undo(self._ledger)
-        if self.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
-            await hold_residuals(self._ledger)
-        await self._close()
+        report = await self._undo_unless_taken_over()
+        if report is None:
+            await self._close()
+            return
+        self._report_of_later_segment = report
+        self._ledger.publish(report.state)
+        residuals = {residual.step_no for residual in report.residuals}
+        if report.state is not SagaState.COMPENSATING:
+            self._ledger.locks.release(step for step in self.steps if step.no not in residuals)
+        await self._ledger.locks.flush()
+
+    async def _undo_unless_taken_over(self) -> SagaReport | None:
+        """Undo what can be undone now, and hand the rest over. If a later segment has the saga, return its report."""
+        if report := await self._taken_over("undos"):
+            return report
+        await roll_back(self._ledger, self._keeps_calls)
+        if report := await self._taken_over("handover"):
+            return report
+        is_unfinished = self.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+        return await hand_over(self._ledger) if is_unfinished else None
+
+    async def _taken_over(self, point: str) -> SagaReport | None:
+        """A reset may go back to any point of a saga that has later segments by now."""
+        if not first_reached_after_reset(point):
+            return None
+        await stop_steps(self.steps)
+        return (await later_segments()).report
 
     async def _close(self) -> None:
         """Release the saga's locks, and write its audit entries and its record."""
-        # A residual keeps its locks, because its undo has yet to run.
-        is_lasting = self.state in LASTING
-        self._ledger.locks.release(step for step in self.steps if is_lasting or not step.is_residual)
-        for step in self.steps:
-            self._ledger.locks.release_probe_lock(step)
+        self._ledger.release_finished()
         # A step that never ran, such as one whose approval was refused, has no entry for its outcome yet.
         for step in self.steps:
             self.journal.record_outcome(step)
-        await self._ledger.close(self.report())
-        await self._ledger.locks.flush()
+        await self._ledger.seal(self.report())

@@ -22,8 +22,9 @@ from temporalio import activity
 from temporalio.client import Client
 
 from countermand.saga.execution.results import recorded_args
-from countermand.saga.history.runs import ClosedSaga, all_steps, read_closed
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.runs import ClosedSaga, read_closed
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.changed_values import MOST_HARMED, saga_mark
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import declared_locks

@@ -1,7 +1,7 @@
 """The saga's ledger: what the parts of the executor share while the saga runs.
 
-The step runner, the rollback and the undos all work on one ``SagaLedger``. A workflow that finishes another workflow's
-rollback builds its own ledger from the recorded steps, and so runs the same undos.
+The step runner, the rollback and the undos all work on one ``SagaLedger``. A later segment builds its own from the
+recorded steps, and so runs the same undos.
 """
 
 from collections.abc import Sequence
@@ -17,8 +17,8 @@ from countermand.saga.execution.size_limits import repeated_steps, slim
 from countermand.saga.execution.step import PollSchedule, SagaStep
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import publish_state
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
@@ -85,6 +85,7 @@ class SagaLedger:
         self.response: JsonObject = {}
         self.thread = ""
         self.four_eyes = False
+        self.started = workflow.info().workflow_start_time
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
         CompletionHandler(self).register()
@@ -156,23 +157,37 @@ class SagaLedger:
     def add_orphans(self, orphans: list[SagaStep]) -> None:
         """Take over the steps that runs before a reset made, and that this run did not repeat."""
         self.journal.record_recovered_steps(orphans)
-        self.steps = sorted([*self.steps, *orphans], key=lambda step: step.no)
+        self.steps[:] = sorted([*self.steps, *orphans], key=lambda step: step.no)
 
     def enter(self, state: SagaState) -> None:
-        """Change the saga's state, publish it in the search attributes, and count a final state in the metrics."""
-        self.state = state
-        self._entered = workflow.now()
-        publish_state(self.options, state, self.principal)
+        """Publish a new state of the saga, and count a final one in the metrics."""
+        self.publish(state)
         if state is SagaState.COMPENSATING:
             self._rollback_began = workflow.now()
         elif state not in UNFINISHED:
             record_saga_metrics(state, self._rollback_began)
 
-    async def close(self, report: SagaReport) -> None:
-        """Write the audit entries so far, and the saga's record."""
-        await self.journal.close(report, partial(self._record, report))
+    def publish(self, state: SagaState) -> None:
+        """Change the saga's state, and put it into the search attributes."""
+        self.state = state
+        self._entered = workflow.now()
+        publish_state(self.options, state, self.principal)
 
-    def _record(self, report: SagaReport) -> ClosedSaga | None:
+    def release_finished(self) -> None:
+        """Release the locks that no undo needs any more."""
+        is_lasting = self.state in LASTING
+        self.locks.release(step for step in self.steps if is_lasting or not step.is_residual)
+        for step in self.steps:
+            self.locks.release_probe_lock(step)
+
+    async def seal(self, report: SagaReport, *, decided: datetime | None = None) -> None:
+        """Write the audit entries so far, and the saga's record. By default it dates from the last change of state."""
+        # Of two records, the one that was decided later counts. With the present time, the record of a saga's own
+        # workflow could replace that of the next segment, which may have ended meanwhile.
+        await self.journal.close(report, partial(self._record, report, decided or self._entered or workflow.now()))
+        await self.locks.flush()
+
+    def _record(self, report: SagaReport, decided: datetime) -> ClosedSaga | None:
         """Build the saga's record, or return None if the saga only read or committed no effect."""
         # A duplicate step only has the result of an earlier call (``once_per``), so no revocation may undo it.
         effects = [
@@ -195,10 +210,8 @@ class SagaLedger:
             residuals=report.residuals,
             replacements=report.replacements,
             steps=slim(map(self._for_record, effects), _RECORD_BYTES),
-            started=workflow.info().workflow_start_time,
-            # Of two records, the one that was decided later counts. With the present time, this record could replace
-            # that of the workflow which took over the residuals, and has ended meanwhile.
-            decided=self._entered or workflow.now(),
+            started=self.started,
+            decided=decided,
             options=self.options,
             request=workflow.memo_value(REQUEST, ""),
             answer=self.response,

@@ -7,15 +7,15 @@ decides. So only the activity itself can keep the card from being charged twice,
 from temporalio import activity
 from temporalio.client import Client
 
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
-from countermand.saga.history.runs import all_steps, describe_workflow, read_execution
-from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import SAGA_STATE, if_found
+from countermand.saga.history.load import load
+from countermand.saga.history.runs import describe_workflow, read_execution
+from countermand.saga.history.temporal_queries import SAGA_STATE
+from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.activity_inputs import UndoInput, UndoOutput, UndoRecheck
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE, execution_of
+from countermand.saga.model.ids import SETTLE, execution_of
 from countermand.saga.model.reports import LASTING, CompensationStatus
 from countermand.saga.model.types import StepContext
 
@@ -25,9 +25,8 @@ async def is_reset_run(call: StepContext) -> bool:
     info = activity.info()
     workflow_id = str(info.workflow_id)
     run_id = str(info.workflow_run_id)
-    if workflow_id.startswith((RECOVER, REVOKE)):
+    if workflow_id.startswith(SETTLE):
         return await read_execution(activity.client(), workflow_id, run_id) != execution_of(run_id)
-    # A workflow for residuals does not count: the janitor resets it to its last task, only to continue it.
     return workflow_id == call.saga_id and execution_of(run_id) != call.execution
 
 
@@ -35,35 +34,34 @@ async def undone_before_reset(step: UndoInput) -> UndoOutput | None:
     """Return how an undo has ended before its workflow was reset; None if it is still to be made.
 
     Raises:
-        ToolRefused: An operator has given its step up.
+        ToolRefused: The reset run is not the saga's writer.
         UndoConflict: Its saga has committed, and so stays whole until an operator decides.
     """
     call = step.call
     if not await is_reset_run(call):
         return None
     client = activity.client()
-    held = await if_found(client.get_workflow_handle(f"{RESIDUALS}{call.saga_id}").query(ResidualsWorkflow.report))
-    if held is not None and held.has_given_up(call):
-        raise ToolRefused("an operator gave it up before the workflow was reset: decide it again")
+    ledger = await load(client, call.saga_id, call.execution)
+    if ledger is None or ledger.segments.later:
+        raise ToolRefused("its workflow was reset, and another one continues the saga")
 
     # A recheck, and the repeat of an undo that its provider has reverted, are meant to follow a finished undo.
     is_first_undo = (step.check, call.key) == (None, undo_key_of(call.step_key, undone_parts=call.undone_parts))
-    if is_first_undo and (output := await _recorded_undo(client, step)):
+    if is_first_undo and (output := _recorded_undo(ledger.saga.by_name.get(StepName(call.step_no, step.tool)))):
         return output
     if await _has_committed_before_reset(client):
         raise UndoConflict("its saga had committed before the workflow was reset", NOT_UNDOABLE)
     return None
 
 
-async def _recorded_undo(client: Client, step: UndoInput) -> UndoOutput | None:
-    """The outcome of a step's undo in the histories of its saga; None if no undo has finished."""
-    steps = await all_steps(client, step.call.saga_id, step.call.execution)
-    match {(each.no, each.tool): each for each in steps}.get((step.call.step_no, step.tool)):
-        case RecordedStep(compensation=CompensationStatus.DONE | CompensationStatus.NOOP) as earlier:
-            return UndoOutput(effective=earlier.compensation is CompensationStatus.DONE, evidence=earlier.evidence)
-        case RecordedStep(check=UndoRecheck(was_undone=was_undone)) as earlier:
+def _recorded_undo(step: RecordedStep | None) -> UndoOutput | None:
+    """The outcome of a step's undo; None if no undo has finished."""
+    match step:
+        case RecordedStep(compensation=CompensationStatus.DONE | CompensationStatus.NOOP):
+            return UndoOutput(effective=step.compensation is CompensationStatus.DONE, evidence=step.evidence)
+        case RecordedStep(check=UndoRecheck(was_undone=was_undone)):
             # The undo has finished, and its recheck has not.
-            return UndoOutput(effective=was_undone, evidence=earlier.evidence)
+            return UndoOutput(effective=was_undone, evidence=step.evidence)
         case _:
             return None
 

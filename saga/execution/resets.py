@@ -14,17 +14,17 @@ stops the activities that were scheduled before the reset.
 from datetime import timedelta
 
 from temporalio import activity, workflow
-from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.size_limits import same_call, slim
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.runs import all_steps, describe_workflow
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import load
+from countermand.saga.history.segments import locate
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
-from countermand.saga.model.ids import RECOVER
-from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
+from countermand.saga.model.ids import SagaName
+from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.model.workflow_helpers import recorded_flag, uninterrupted
@@ -124,40 +124,38 @@ async def recall_unanswered_undo(step: SagaStep) -> None:
 
 @activity.defn(name="steps_of_all_runs")
 async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
-    """A saga's steps, from the histories of every run of its workflow and of the workflows that undid it.
+    """A saga's steps, as all runs of its workflow and its later segments have left them.
 
-    An undo that was begun counts, finished or not: its attempt may still be on its way. A running recovery is about to
-    begin all of them.
+    An undo that was begun counts, finished or not: its attempt may still be on its way. A later segment has begun all
+    of them, unless the saga's effects last.
     """
     async with heartbeats():
-        steps = slim(await all_steps(activity.client(), saga_id))
-        recovery = await describe_workflow(activity.client(), f"{RECOVER}{saga_id}")
-    if recovery is None or recovery.status is not WorkflowExecutionStatus.RUNNING:
+        ledger = await load(activity.client(), saga_id)
+    if ledger is None:
+        return ()
+    steps = slim(ledger.saga.steps)
+    if not ledger.segments.later or ledger.saga.state in LASTING:
         return steps
     return tuple(_with_undo_begun(step) for step in steps)
 
 
 def _with_undo_begun(step: RecordedStep) -> RecordedStep:
-    """The step with an undo under way, unless it has one already. This stands for a recovery that is running."""
     if step.compensation is not CompensationStatus.NONE:
         return step
-    return step.model_copy(update={"compensation": CompensationStatus.PENDING})
+    return step.changed(compensation=CompensationStatus.PENDING)
 
 
 @activity.defn(name="newest_run")
-async def newest_run(workflow_id: str) -> str | None:
-    """The id of a workflow's newest run; None if its retention has ended."""
-    description = await describe_workflow(activity.client(), workflow_id)
-    return description.run_id if description else None
+async def newest_run(saga_id: str, execution: str) -> str | None:
+    """The id of the last run of a saga's own workflow; None if its retention has ended."""
+    segments = await locate(activity.client(), saga_id, execution)
+    return segments.own.run_id if segments and segments.own else None
 
 
-async def reset_since(workflow_id: str, run_id: str) -> bool:
-    """Whether another workflow was reset since ``run_id`` was its newest run."""
+async def reset_since(saga: SagaName, run_id: str) -> bool:
+    """Whether a saga's own workflow was reset since ``run_id`` was its last run."""
     newest = await workflow.execute_activity(
-        newest_run,
-        workflow_id,
-        summary="was the saga reset since?",
-        start_to_close_timeout=CALL_TIMEOUT,
+        newest_run, args=saga, summary="was the saga reset since?", start_to_close_timeout=CALL_TIMEOUT
     )
     return newest not in {None, run_id}
 
@@ -172,8 +170,8 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[SagaStep]:
         start_to_close_timeout=timedelta(minutes=5),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
     )
-    # This run numbers its undos itself.
-    return [SagaStep.of(step.model_copy(update={"undo_no": None}), served_tools()) for step in recorded]
+    # This run numbers its undos itself, and decides anew what to keep.
+    return [SagaStep.of(step.changed(undo_no=None, is_settled=False), served_tools()) for step in recorded]
 
 
 def _missing(recorded: list[SagaStep], ledger: SagaLedger) -> list[SagaStep]:

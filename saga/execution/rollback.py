@@ -7,30 +7,25 @@ caller waits only for the undos that can run now. Say the undo of step 2 meets a
     step 2    stays pending
     step 1    stays pending too, because its undo must not run before that of step 2
 
-The saga is then ``compensating``, and ``hold_residuals`` hands both steps to a workflow that retries them.
+The saga is then ``compensating``, and its next segment retries both undos (``handing_over.py``).
 
 A saga whose pivot may have taken effect is not rolled back. If that call's outcome is unknown, ``probe_pivot`` probes
 it until its request can no longer arrive. Other unanswered calls are undone and then rechecked (``step.py``).
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
 
 from countermand.saga.execution.activity_scheduling import call_probe
 from countermand.saga.execution.forward_recovery import record_probe
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
-from countermand.saga.execution.residuals_workflow import ResidualsInput, ResidualsWorkflow
-from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
-from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
@@ -80,7 +75,7 @@ async def _find_outcomes(ledger: SagaLedger) -> None:
 
     This also adds the orphans to the ledger: steps of the runs before a reset that this run has not repeated.
     """
-    await _stop(ledger.steps)
+    await stop_steps(ledger.steps)
 
     orphans: list[SagaStep] = []
     if first_reached_after_reset("rollback"):
@@ -162,7 +157,7 @@ async def undo_all_steps(ledger: SagaLedger) -> None:
 async def undo_in_reverse(ledger: SagaLedger) -> None:
     """Stop and undo the steps, the last one first. Undos behind a failing undo stay pending."""
     steps = [*ledger.steps]
-    await _stop(steps)
+    await stop_steps(steps)
     # Their calls leave the outbox, so that no later commit makes them.
     for step in steps:
         step.scheduling.dequeue()
@@ -183,10 +178,10 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
 
 
 def _needs_undo(step: SagaStep) -> bool:
-    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect
+    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.undo.is_left
 
 
-async def _stop(steps: list[SagaStep]) -> None:
+async def stop_steps(steps: list[SagaStep]) -> None:
     """Cancel these steps and wait for them, so that no call is still running when its undo begins.
 
     An irreversible call in flight is left to finish, because its outcome decides whether the saga is past its pivot.
@@ -208,34 +203,3 @@ async def _stop(steps: list[SagaStep]) -> None:
     for step in steps:
         if step.forward.outcome is None:
             step.cancel_before_call()
-
-
-async def hold_residuals(ledger: SagaLedger) -> None:
-    """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
-    # A duplicate step only has the result of an earlier call (``once_per``). In its recorded form it would look
-    # like that call itself, and be undone.
-    steps = slim(step.recorded() for step in ledger.steps if not step.once_per.is_duplicate)
-    keeps_calls = ledger.failure is not None and ledger.failure.kept
-    residuals = ResidualsInput(
-        saga_id=ledger.saga_id,
-        cause=ledger.failure,
-        steps=steps,
-        final_state=SagaState.KEPT if keeps_calls else ledger.state_once_undone,
-        options=ledger.options,
-    )
-
-    workflow_id = f"{RESIDUALS}{ledger.saga_id}"
-    while True:
-        with suppress(WorkflowAlreadyStartedError):
-            await workflow.start_child_workflow(
-                ResidualsWorkflow.run,
-                residuals,
-                id=workflow_id,
-                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-            )
-            return
-        # An earlier run has started that workflow, so it gets the steps as a signal. If it has ended since, the signal
-        # fails, and the next round starts it again.
-        with suppress(FailureError):
-            await workflow.get_external_workflow_handle(workflow_id).signal("countermand.reopen", steps)
-            return

@@ -6,7 +6,7 @@ from temporalio import workflow
 
 from countermand.saga.execution.audit_journal import args_digest, result_digest
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.sizes import (
     HISTORY_BYTES,
     HISTORY_EVENTS,

@@ -32,7 +32,7 @@ from countermand.saga.execution.step_state import (
     UndoState,
 )
 from countermand.saga.execution.timers import PollSchedule
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
@@ -118,6 +118,9 @@ class SagaStep:
                 reverted_at=recorded.failed_undo,
                 conflict=recorded.conflict,
                 vouched_by=recorded.vouched_by,
+                keeps_effect=recorded.is_settled,
+                is_conflict_accepted=recorded.is_conflict_accepted,
+                is_given_up=recorded.is_given_up,
             ),
             polling=undo_wait,
         )
@@ -134,6 +137,9 @@ class SagaStep:
             ended=self.forward.succeeded_at,
             snapshot=self.forward.snapshot,
             vouched_by=self.undo.vouched_by,
+            is_settled=self.undo.keeps_effect,
+            is_conflict_accepted=self.undo.is_conflict_accepted,
+            is_given_up=self.undo.is_given_up,
             conflict=self.undo.conflict,
             compensation=self.undo.status,
             undo_no=self.undo.no,

@@ -344,9 +344,10 @@ class UndoState:
         watched_since: When the watch for a late or invisible effect started.
         lands_until: Until when the request of an unanswered attempt may arrive, if the undo needs its locks for that.
         reverted_at: When the provider reverted an earlier undo.
-        keeps_effect: The saga keeps its finished calls, so the step is neither undone nor a residual.
+        keeps_effect: The saga keeps the step as it is, so it is neither undone nor a residual.
         conflict: Another party's change, which the latest undo left alone.
         is_conflict_accepted: An operator decided that the other party's change stays.
+        is_given_up: An operator decided that the effect stays, although it should not.
         is_allowed: The tool's ``undoable`` has said yes, and no undo of the saga has had to wait since.
         is_forced: An operator has overruled its no.
         vouched_by: The operator who confirmed that the effect is gone.
@@ -364,6 +365,7 @@ class UndoState:
     keeps_effect: bool = False
     conflict: Conflict | None = None
     is_conflict_accepted: bool = False
+    is_given_up: bool = False
     is_allowed: bool = False
     is_forced: bool = False
     vouched_by: str = ""
@@ -373,6 +375,11 @@ class UndoState:
         """Whether the tool's ``undoable`` has objected, and no operator has decided how to continue."""
         is_undecided = self.status is CompensationStatus.FAILED and not self.is_conflict_accepted
         return is_undecided and self.conflict == NOT_UNDOABLE
+
+    @property
+    def is_left(self) -> bool:
+        """Whether an operator has decided to leave the effect in place."""
+        return self.is_given_up or self.is_conflict_accepted
 
     # Whether the undo runs.
 
@@ -481,6 +488,10 @@ class UndoState:
     def accept_conflict(self) -> None:
         """Let the other party's change stay."""
         self.is_conflict_accepted = True
+
+    def leave(self) -> None:
+        """Let the effect stay, although the saga should not have it."""
+        self.is_given_up = True
 
     def resolve_manually(self, operator: str, *, is_verified: bool) -> None:
         """Record that an operator removed the effect, and whether a probe confirms that."""

@@ -1,4 +1,4 @@
-"""One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals.
+"""One step's undo, and its place in the order of undos: the same in a saga's own workflow and in ``SettleSaga``.
 
 An undo changes its step's ``undo.status``::
 
@@ -29,7 +29,7 @@ from countermand.saga.execution.activity_scheduling import call_probe, call_undo
 from countermand.saga.execution.ledger import SagaLedger, count_undo
 from countermand.saga.execution.resets import recall_unanswered_undo
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.model.activity_inputs import CONFLICT, ProbeOutput, UndoOutput
+from countermand.saga.model.activity_inputs import CONFLICT, REQUEST_FAILED, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import ToolBusy
@@ -121,8 +121,7 @@ async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: 
     """
     if step.polling is not None or step.undo.recheck is not None:
         return True
-    of_saga = [other for other in reversed(ledger.steps) if other.call.execution == step.call.execution]
-    ahead = [step] if _is_unordered(step) else of_saga
+    ahead = [step] if _is_unordered(step) else ledger.steps[::-1]
     for other in ahead:
         if other.must_be_asked:
             _share_liveness(ledger, other)
@@ -253,7 +252,10 @@ def _record_failure(step: SagaStep, error: ActivityError, *, may_retry: bool) ->
     is_final = step.in_doubt or (tool_error is not None and tool_error.non_retryable)
     is_retried = may_retry and not is_final
 
-    if tool_error is not None and tool_error.type == CONFLICT:
+    if tool_error is not None and REQUEST_FAILED in tool_error.details:
+        step.stop_polling()
+        step.undo.revert(truncated(str(reason)))
+    elif tool_error is not None and tool_error.type == CONFLICT:
         conflict = Conflict.model_validate(tool_error.details[0])
         step.undo.fail(truncated(tool_error.message), may_retry=is_retried, conflict=conflict)
     else:
@@ -295,7 +297,7 @@ def _found_nothing_new(step: SagaStep) -> bool:
 
 
 async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) -> None:
-    """Acquire the locks of this step and of the other pending undos of its execution.
+    """Acquire the locks of this step and of the other pending undos.
 
     A rollback or a recovery already holds these locks. A committed saga has released them, so its revocation may have
     to wait for them, for up to ``within``.
@@ -303,8 +305,7 @@ async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) 
     if not step.call.locks:
         return
     pending = [other for other in ledger.steps if other.undo.status is CompensationStatus.PENDING]
-    same_execution = [other for other in pending if other.call.execution == step.call.execution]
-    await ledger.locks.acquire([step, *same_execution], within)
+    await ledger.locks.acquire([step, *pending], within)
 
 
 async def recheck_undo(ledger: SagaLedger, step: SagaStep, *, in_background: bool = False) -> None:
@@ -377,18 +378,13 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
         for step in steps
         if (step.undo.status in {CompensationStatus.PENDING, CompensationStatus.FAILED} or step.is_undo_unconfirmed)
         and not step.undo.is_conflict_accepted
+        and not step.undo.keeps_effect
     ]
     ordered = _in_strict_order(unfinished)
-    # A workflow for residuals may hold the steps of several sagas that had the same id. Each has its own order.
-    objecting = [step for step in unfinished if step.undo.holds_saga]
-    last_of_execution = {step.call.execution: step for step in [*ordered, *objecting]}
-
-    waiting: dict[SagaStep, SagaStep] = {}
-    for step in ordered:
-        last = last_of_execution[step.call.execution]
-        # An undo that has failed can block others, but itself waits only for an operator.
-        if step is not last and step.undo.status is CompensationStatus.PENDING:
-            waiting[step] = last
+    blockers = [step for step in unfinished if step.undo.holds_saga] or ordered
+    # An undo that has failed can block others, but itself waits only for an operator.
+    pending = [step for step in ordered if step.undo.status is CompensationStatus.PENDING]
+    waiting = {step: blockers[-1] for step in pending if step is not blockers[-1]}
 
     for step in unfinished:
         if step.undo.status is CompensationStatus.PENDING and step not in waiting:
@@ -431,7 +427,7 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
     if step.undo.recheck is not None:
         return None
     for other in steps:
-        if other.no <= step.no:
+        if other.no <= step.no or other.undo.keeps_effect:
             continue
         may_change = other.awaits_recheck or other.is_being_rechecked
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)

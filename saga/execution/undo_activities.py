@@ -35,15 +35,11 @@ from countermand.saga.execution.undo_verification import (
     verify_restore,
 )
 from countermand.saga.execution.undoable import check_undoable, check_undoable_again
-from countermand.saga.history.runs import (
-    ClosedSaga,
-    StepPayloads,
-    describe_workflow,
-    load_payloads,
-    read_closed,
-    read_closed_since,
-)
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.payloads import StepPayloads, load_payloads
+from countermand.saga.history.runs import ClosedSaga, read_closed, read_closed_since
+from countermand.saga.history.temporal_queries import read_start_input
+from countermand.saga.ledger.handover import Handover
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     PreviewInput,
@@ -63,7 +59,6 @@ from countermand.saga.model.errors import (
     UndoConflict,
 )
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
-from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.reports import SagaState
@@ -243,9 +238,11 @@ async def _undo_and_verify(
 
 
 async def _is_revoked(call: StepContext) -> bool:
-    """Whether the running undo belongs to a revocation, or to its residuals."""
-    is_rollback = activity.info().workflow_id == call.saga_id
-    return not is_rollback and await describe_workflow(activity.client(), f"{REVOKE}{call.saga_id}") is not None
+    """Whether the running undo belongs to a revocation."""
+    info = activity.info()
+    if info.workflow_id == call.saga_id:
+        return False
+    return (await read_start_input(activity.client(), str(info.workflow_id), Handover)).is_revoked
 
 
 async def _check_not_restored(call: StepContext) -> None:
@@ -256,7 +253,7 @@ async def _check_not_restored(call: StepContext) -> None:
     """
     info = activity.info()
     if info.workflow_id != call.saga_id:
-        # A revocation, a recovery or a workflow for residuals is meant to undo a saga that has closed.
+        # A later segment is meant to undo a saga that has closed.
         return
 
     client = activity.client()

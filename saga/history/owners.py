@@ -6,7 +6,8 @@ request to stop a saga can't reach a conversation, or the workflow that writes a
 
 from temporalio.client import Client
 
-from countermand.saga.history.runs import all_steps, describe_workflow, read_closed
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import SAGA_STATE, owner_in
 from countermand.saga.model.access import Ownership, Scope
 from countermand.saga.model.ids import STARTED_BY, saga_id_of
@@ -18,7 +19,7 @@ SESSION_TYPE = "ChatSession"
 async def ownership_of_saga(client: Client, saga_id: str) -> Ownership | None:
     """Who has started a saga, and for whom."""
     if saga_id_of(saga_id) != saga_id:
-        # The id is that of a saga's helper, such as ``revoke/<saga id>``.
+        # The id is that of a later segment.
         return None
     run = await describe_workflow(client, saga_id)
     acts_for = owner_in(run.typed_search_attributes) if run else None

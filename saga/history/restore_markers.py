@@ -9,17 +9,15 @@ from typing import NoReturn
 
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowHistoryEventFilterType
 
-from countermand.saga.history.runs import describe_workflow
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import load
+from countermand.saga.ledger.saga import AFTER_BACKUP_NAME
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import UndoRecheck
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.ids import StepId
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, StepContext
-
-RESTORED = "countermand.restored"
-"""The memo key that marks the residuals workflow of a saga held after a restore. The janitor never undoes that saga."""
 
 STOPPED = "it was running in a backup that was restored"
 """The reason with which a restore terminates a workflow."""
@@ -33,7 +31,7 @@ def _never_called(*_given: object) -> NoReturn:
 
 
 AFTER_BACKUP = ToolSpec(
-    name="anything_after_the_backup",
+    name=AFTER_BACKUP_NAME,
     description="Whatever a saga did after a backup was taken.",
     effect=EffectKind.IRREVERSIBLE,
     args=FrozenModel,
@@ -60,8 +58,10 @@ def after_backup(like: StepContext) -> RecordedStep:
 def held_for_operator(step: RecordedStep) -> RecordedStep:
     """Return the step changed so that no undo or recheck runs until an operator decides.
 
-    The residuals workflow runs ``PENDING`` undos and rechecks undone steps. Any other residual waits for an operator.
+    A segment runs ``PENDING`` undos and rechecks undone steps. Any other residual waits for an operator.
     """
+    if step.in_effect:
+        step = step.changed(is_settled=False)
     if step.compensation is CompensationStatus.PENDING:
         has_begun = bool(step.undo_no)
         if not has_begun:
@@ -77,14 +77,10 @@ def held_for_operator(step: RecordedStep) -> RecordedStep:
     return step
 
 
-async def was_held(client: Client, saga_id: str, run_id: str | None = None) -> bool:
-    """Return True if a saga's run (by default the newest) was held after a restore, even if it is resolved by now."""
-    residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
-    if residuals is None or RESTORED not in residuals.raw_info.memo.fields:
-        return False
-    saga = await describe_workflow(client, saga_id, run_id)
-    # A run that began after the hold is a new saga with the same id.
-    return saga is None or saga.start_time <= residuals.start_time
+async def was_held(client: Client, saga_id: str) -> bool:
+    """Return True if a saga was held after a restore, even if it is resolved by now."""
+    ledger = await load(client, saga_id)
+    return ledger is not None and ledger.saga.held
 
 
 async def was_stopped(client: Client, run: WorkflowExecution | None) -> bool:

@@ -12,7 +12,7 @@ from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
-from temporalio.client import Client, RPCTimeoutOrCancelledError
+from temporalio.client import Client, RPCTimeoutOrCancelledError, WorkflowExecution
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
@@ -46,6 +46,16 @@ async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
         return None
+
+
+async def listed(client: Client, query: str) -> list[WorkflowExecution]:
+    """The runs that match a query; none on Temporal's time-skipping test server, which can't list."""
+    try:
+        return [run async for run in client.list_workflows(query)]
+    except RPCError as error:
+        if error.status is RPCStatusCode.UNIMPLEMENTED:
+            return []
+        raise
 
 
 @contextmanager

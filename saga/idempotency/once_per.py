@@ -1,8 +1,7 @@
 """Implements ``once_per``: finds the step that last claimed a business action, and whether its effect remains.
 
 A step writes its claim to the record's database before it makes its call, so no effect is without one, however its
-saga ends. The claim only points to the step. Its outcome is read from the saga's record, or from its workflows as long
-as the record is behind them.
+saga ends. The claim only points to the step. Its outcome is read from the saga's ledger.
 
 Temporal keeps a copy of each claim, for as long as it keeps histories. Say the database is set back to a backup from
 before a refund. The copy still points to the refund's step, so a second refund of that order gets the first result.
@@ -22,15 +21,15 @@ from datetime import datetime
 from functools import partial
 
 from temporalio import activity
-from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import is_effect_gone
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
-from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import SAGA_STATE
+from countermand.saga.history.load import all_steps, load, writers_report
+from countermand.saga.history.runs import closed_sagas_of
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AuditError, FaultKind
 from countermand.saga.model.idempotency_keys import call_key_of
@@ -44,7 +43,7 @@ from countermand.saga.records.claimants import read_copy, write_copy
 from countermand.saga.records.claims import ERASED, claimed_actions
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.store import SagaRecordStore, records_of
-from countermand.saga.recovery.saga_reader import query_report, workflows_of
+from countermand.saga.recovery.terminated_saga import needs_recovery
 
 _PAUSES = tuple(Backoff(0.1).seconds(total=3))
 """Seconds between checks of a saga that has released the lock, and is about to close."""
@@ -114,22 +113,20 @@ class ActionFinder:
         client = activity.client()
         earlier = OncePerStatus(name=name, state="free")
         if stored is not None and stored != action.claim:
-            earlier = await self._state_after(action, name, records, stored)
+            earlier = await self._state_after(action, name, stored)
         if earlier.state != "free":
             return earlier
 
         copied = await read_copy(client, name)
         if copied is None or copied in {stored, action.claim}:
             return earlier
-        earlier = await self._state_after(action, name, records, copied)
+        earlier = await self._state_after(action, name, copied)
         if earlier.state != "free":
             # The database has lost this claim, and has to keep it for longer than Temporal does.
             await records.claim(client, name, copied, replacing=stored)
         return earlier
 
-    async def _state_after(
-        self, action: OncePerLookup, name: str, records: SagaRecordStore, claimant: StepId
-    ) -> OncePerStatus:
+    async def _state_after(self, action: OncePerLookup, name: str, claimant: StepId) -> OncePerStatus:
         """Return the state in which a step has left the action. Raises if the look for its effect fails."""
         if claimant == ERASED:
             return OncePerStatus(name=name, state="withheld")
@@ -139,7 +136,7 @@ class ActionFinder:
             own = _claiming_step(await all_steps(client, claimant.saga_id, claimant.execution), claimant, name)
             recorded = _ended_with(own) if own else _RecordedAction("undecided")
         else:
-            recorded = await _left_by(client, records, claimant, name)
+            recorded = await _left_by(client, claimant, name)
         step = recorded.step
         if step is None:
             return OncePerStatus(name=name, state=recorded.state)
@@ -171,7 +168,7 @@ async def anonymize_claims(client: Client, saga_id: str) -> None:
         # Another saga may have claimed the action meanwhile.
         if claimant is None or claimant.saga_id != saga_id:
             continue
-        if (await _left_by(client, records, claimant, name)).state != "free":
+        if (await _left_by(client, claimant, name)).state != "free":
             await records.claim(client, name, ERASED, replacing=claimant)
 
 
@@ -184,71 +181,28 @@ def _name_of(action: OncePerLookup, namespace: str) -> str:
     return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
 
 
-async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> _RecordedAction:
+async def _left_by(client: Client, key: StepId, name: str) -> _RecordedAction:
     """Return the state in which the step ``key``, which claimed the action, has left it."""
-    last = await _last_workflow_of(client, key)
-    closed = await records.find(client, key.saga_id, key.execution)
-    if last is None:
-        # Only the record can tell. Without one, nothing shows that the call had no effect.
-        if closed is None:
-            return _RecordedAction("undecided")
-        return _ended_with(_claiming_step(closed.steps, key, name), closed.decided)
-
-    if closed is not None and _is_recorded(last, closed):
-        step = _claiming_step(closed.steps, key, name)
-        if step is not None:
-            return _ended_with(step, closed.decided)
-    return await _left_in_workflows(client, last, key, name)
-
-
-async def _last_workflow_of(client: Client, key: StepId) -> WorkflowExecutionDescription | None:
-    """The newest workflow of a step's saga; None if it has none left, or its id now belongs to another saga."""
-    newest_execution = await read_execution(client, key.saga_id)
-    if newest_execution is not None and newest_execution != key.execution:
-        return None
-    workflows = await workflows_of(client, key.saga_id)
-    return max(workflows, key=lambda workflow: workflow.start_time, default=None)
-
-
-async def _left_in_workflows(
-    client: Client, last: WorkflowExecutionDescription, key: StepId, name: str
-) -> _RecordedAction:
-    """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
-    # Only a report shows what an operator has done by hand.
-    report = await query_report(client, last.id)
-    call_key = call_key_of(key)
-    if report and any(step.key == call_key and step.has_no_effect for step in report.steps):
-        return _RecordedAction("free")
-
-    is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
-    if not is_committed and last.status is WorkflowExecutionStatus.RUNNING:
+    ledger = await load(client, key.saga_id, key.execution)
+    if ledger is None:
+        # Nothing shows that the call had no effect.
         return _RecordedAction("undecided")
-
-    steps = await all_steps(client, key.saga_id, key.execution)
-    step = _claiming_step(steps, key, name)
-    # Without a step, the saga was stopped between the claim and the call.
-    if is_committed or step is None:
-        return _ended_with(step)
-    # The saga has made the call and has not committed, so the call may yet be undone.
-    return _RecordedAction("undecided")
+    saga, segments = ledger.saga, ledger.segments
+    step = _claiming_step(saga.steps, key, name)
+    if saga.state in LASTING:
+        return _ended_with(step, saga.updated)
+    if segments.is_running:
+        # The ledger does not show whether another attempt follows, or whether the call was refused before the first.
+        report = await writers_report(client, segments)
+        is_free = report and any(each.key == call_key_of(key) and each.has_no_effect for each in report.steps)
+        return _RecordedAction("free" if is_free else "undecided")
+    may_yet_be_undone = step is not None and step.in_effect and (segments.is_settling or needs_recovery(segments))
+    return _RecordedAction("undecided") if may_yet_be_undone else _ended_with(step, saga.updated)
 
 
 def _claiming_step(steps: Iterable[RecordedStep], key: StepId, name: str) -> RecordedStep | None:
     """The step that a claim names. It must have the action's lock too, since a reset may reuse a step's number."""
     return next((step for step in steps if step.no == key.step_no and name in step.call.locks), None)
-
-
-def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
-    """Whether a workflow has ended, and the saga's record is up to date with it.
-
-    A record that was decided before the workflow began is an earlier workflow's, as that of the commit is after a
-    revocation. A workflow has no state in its search attributes if its saga runs with ``visibility`` off.
-    """
-    return (
-        workflow.status is not WorkflowExecutionStatus.RUNNING
-        and workflow.start_time <= closed.decided
-        and workflow.typed_search_attributes.get(SAGA_STATE) in {None, closed.state}
-    )
 
 
 def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _RecordedAction:

@@ -19,12 +19,12 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, why_gone
+from countermand.saga.history.segments import read_state
 from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.types import Principal
-from countermand.saga.recovery.saga_reader import read_state
-from countermand.saga.recovery.undo_saga import revocation
+from countermand.saga.recovery.revoking import revocation
 
 _LONGEST_KEY = 255
 

@@ -22,9 +22,10 @@ from typing import TypeVar
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionStatus
 
-from countermand.saga.history.runs import describe_workflow, holds_locks
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import holds_locks
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.locks.messages import (
     LOCK_IS_FREE,
     RELEASE_LOCKS,
@@ -42,7 +43,7 @@ from countermand.saga.locks.table import LockTable, LockWaiter, QueueEntry
 from countermand.saga.model.errors import AuditError, NoDatabase
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.records.shared_database import database_of
-from countermand.saga.records.statements import EPOCH, microseconds
+from countermand.saga.records.timestamps import EPOCH, microseconds
 
 T = TypeVar("T")
 
@@ -116,7 +117,8 @@ async def _is_abandoned(client: Client, blocker: QueueEntry, now: datetime) -> b
         waiter = await describe_workflow(client, blocker.workflow)
         if waiter is None or waiter.status is not WorkflowExecutionStatus.RUNNING:
             return True
-    return not await holds_locks(client, blocker.workflow)
+    saga_id, execution, _ = blocker.step.rsplit(":", 2)
+    return not await holds_locks(client, saga_id, execution)
 
 
 async def _wake(client: Client, waiters: Iterable[LockWaiter]) -> None:

@@ -23,7 +23,7 @@ class LockRequest(FrozenModel):
     Attributes:
         id: Unique to one wait.
         owner: The saga's execution, whose steps share its locks; or the step, for a probe lock.
-        workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
+        workflow_id: The workflow that waits: the saga's own, or a later segment.
         user: A digest of the saga's tenant and user.
         steps: The names of the locks, by the id of the step that needs them.
         at: When it was made.

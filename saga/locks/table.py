@@ -24,7 +24,7 @@ from sqlalchemy.orm import aliased
 from countermand.saga.audit.database import HiddenEffectRow, LockRow
 from countermand.saga.audit.entries import digest
 from countermand.saga.locks.messages import LockRelease, LockRequest, LockResponse
-from countermand.saga.records.statements import EPOCH, microseconds
+from countermand.saga.records.timestamps import EPOCH, microseconds
 
 _MICROSECOND = timedelta(microseconds=1)
 

@@ -6,7 +6,7 @@ and a result that were too large to pass on.
 
 import re
 from collections.abc import Iterable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from operator import not_
 from typing import Annotated, Literal, Self
 
@@ -45,6 +45,9 @@ NOT_LOST = "NotLost"
 
 NOT_CALLED = "not_called"
 """The detail of a ``REFUSED`` failure whose call has not reached its provider."""
+
+REQUEST_FAILED = "request_failed"
+"""The detail of a ``REFUSED`` failure that was a ``RequestFailed``."""
 
 BROKEN_CALLBACK = "broken_callback"
 """The detail of a ``REFUSED`` failure that was a ``BrokenCallback``."""
@@ -177,7 +180,8 @@ class UndoInput(FrozenModel):
     ``before_resend`` tells the undo of a partial effect from a rollback's, which may have the same key. With
     ``is_forced``, an operator has overruled the tool's ``undoable``. For an undo that needs its locks, ``lands_within``
     tells the reader of a history for how long an unanswered attempt may still run and land. With ``must_show``, the
-    call is older than its tool's ``visible_within``.
+    call is older than its tool's ``visible_within``. ``reverted_at`` is the part of the undo's key that tells it from
+    one which the provider has failed.
     """
 
     tool: str
@@ -191,6 +195,7 @@ class UndoInput(FrozenModel):
     is_forced: bool = Field(default=False, exclude_if=not_)
     must_show: bool = Field(default=False, exclude_if=not_)
     lands_within: timedelta = Field(default=timedelta(), exclude_if=not_)
+    reverted_at: datetime | None = Field(default=None, exclude_if=not_)
 
     @property
     def is_last_recheck(self) -> bool:

@@ -101,6 +101,10 @@ class UndoConflict(ToolRefused):
         self.conflict = conflict or Conflict()
 
 
+class RequestFailed(ToolRefused):
+    """The provider says that a request which it had accepted has failed for good, without an effect."""
+
+
 class NotCalled(ToolRefused):
     """The call has not reached its provider, and is made again when its run is resumed."""
 

@@ -5,6 +5,7 @@ lets a closed workflow's id be used again, and the second ``order-7`` must not r
 Providers get an idempotency key that is derived from this id: see ``idempotency_keys.py``.
 """
 
+import re
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -13,17 +14,16 @@ KEY = "idempotency_key"
 """The parameter that Countermand fills with a call's idempotency key."""
 
 
-RECOVER = "recover/"
-"""``recover/<saga id>`` undoes a saga whose workflow was terminated or timed out."""
+SETTLE = "countermand/settle/"
+"""``countermand/settle/<saga id>:<execution>/<n>`` writes segment n of a saga's ledger."""
 
-REVOKE = "revoke/"
-"""``revoke/<saga id>`` undoes a committed saga."""
+SETTLE_TYPE = "SettleSaga"
+
+SEGMENTS_OF_0_6 = ("recover/", "revoke/", "residuals/")
+"""With a saga's id, these name the workflows in which release 0.6 has continued that saga."""
 
 JOB = "revocation/"
 """``revocation/<random>`` previews the revocation of many sagas, and then revokes them."""
-
-RESIDUALS = "residuals/"
-"""``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
 
 LATE = "late/"
 """``late/<step id>/<attempt>`` starts the undo of an effect that arrived after its attempt was abandoned."""
@@ -54,6 +54,12 @@ RUN = "run-"
 HELD = "countermand.held"
 """The memo of a turn that waits for another release: what the workers' code lacks."""
 
+AUDITED_AS = "countermand.audited_as"
+"""The memo of a segment that a sender has started: the name under which the audit log has its entries."""
+
+RECOVERS = "countermand.recovers"
+"""The memo that says whether a segment rolls back a saga whose own workflow was terminated or timed out."""
+
 STARTED_BY = "countermand.started_by"
 """The memo of a saga that acts for another user than the one who has started it: that starter's ``Principal``."""
 
@@ -73,7 +79,7 @@ BATCH_QUEUE = "-batch"
 """Ends the name of the task queue on which an application runs its batches."""
 
 
-_RESERVED_PREFIXES = (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, BATCH, REQUEST)
+_RESERVED_PREFIXES = (*SEGMENTS_OF_0_6, JOB, AUDIT, BATCH, REQUEST)
 
 # A saga's id begins with the name of its batch or conversation. ``countermand/`` begins the ids of internal workflows.
 RESERVED = frozenset({"countermand", *(prefix.removesuffix("/") for prefix in _RESERVED_PREFIXES)})
@@ -127,17 +133,56 @@ def _normalized(name: str) -> str:
     return "".join(filter(str.isalnum, name)).lower()
 
 
-# The ids of the workflows that undo, hold and record a saga.
+# The names of a saga, and of the workflows that write its ledger.
+
+_SAGA_NAME = re.compile(r"(?P<saga_id>.+):(?P<execution>[0-9a-f]{8})", re.DOTALL)
+_SEGMENT_ID = re.compile(rf"{SETTLE}{_SAGA_NAME.pattern}/(?P<no>\d+)(#\d+)?", re.DOTALL)
 
 
-def workflow_ids_of(saga_id: str) -> tuple[str, ...]:
-    """The ids of all workflows that may have run or undone a saga's steps, in the order of their start."""
-    return saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}"
+class SagaName(NamedTuple):
+    """Identifies a saga, also if its id was used again; ``str`` joins the parts."""
+
+    saga_id: str
+    execution: str
+
+    @classmethod
+    def parse(cls, name: str) -> "SagaName | None":
+        """Split a name, or return None if it has no execution."""
+        parts = _SAGA_NAME.fullmatch(name)
+        return parts and cls(parts["saga_id"], parts["execution"])
+
+    def __str__(self) -> str:
+        return f"{self.saga_id}:{self.execution}"
+
+
+class SegmentId(NamedTuple):
+    """The parts of the id of a ``SettleSaga``; ``str`` joins them."""
+
+    saga: SagaName
+    no: int
+
+    @classmethod
+    def parse(cls, workflow_id: str) -> "SegmentId | None":
+        """Split a workflow's id, or return None if it is no segment's. The number of one of its seals may follow."""
+        parts = _SEGMENT_ID.fullmatch(workflow_id)
+        return parts and cls(SagaName(parts["saga_id"], parts["execution"]), int(parts["no"]))
+
+    @property
+    def next(self) -> "SegmentId":
+        """The id of the following segment."""
+        return SegmentId(self.saga, self.no + 1)
+
+    def __str__(self) -> str:
+        return f"{SETTLE}{self.saga}/{self.no}"
+
+
+def append_id(workflow_id: str, submission: int) -> str:
+    """The id of the workflow that retries one of a workflow's appends to the audit log, counted from 1."""
+    return f"{AUDIT}{workflow_id}#{submission}" if submission > 1 else f"{AUDIT}{workflow_id}"
 
 
 def saga_id_of(workflow_id: str) -> str:
     """The id of the saga that a workflow belongs to."""
-    for prefix in (RECOVER, REVOKE, RESIDUALS):
-        if workflow_id.startswith(prefix):
-            return workflow_id.removeprefix(prefix)
-    return workflow_id
+    if segment := SegmentId.parse(workflow_id):
+        return segment.saga.saga_id
+    return workflow_id.partition("/")[2] if workflow_id.startswith(SEGMENTS_OF_0_6) else workflow_id

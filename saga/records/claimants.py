@@ -6,7 +6,8 @@ from temporalio import activity
 from temporalio.client import Client
 from temporalio.common import WorkflowIDConflictPolicy
 
-from countermand.saga.history.runs import all_steps, closed_sagas_of, read_execution
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.runs import closed_sagas_of, read_execution
 from countermand.saga.history.temporal_queries import StoredData, if_found, read_start_input
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.lock_names import ACTION

@@ -18,6 +18,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING
+from countermand.saga.records.timestamps import microseconds
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
 
 ERASED = StepId("", "", 0)
@@ -40,10 +41,10 @@ def sealed_claim(action: str, key: StepId, claimed: int, envelope: EnvelopeCodec
     return OncePerClaim(action, key.saga_id, key.execution, claimed, step)
 
 
-def claims_of(saga: ClosedSaga, decided: int, envelope: EnvelopeCodec) -> tuple[OncePerClaim, ...]:
+def claims_of(saga: ClosedSaga, envelope: EnvelopeCodec) -> tuple[OncePerClaim, ...]:
     """Build the claims of the steps that a committed or kept saga leaves in effect. Other sagas hold no claims.
 
-    The claims are dated ``decided``, the time of the saga's end in microseconds since 1970.
+    A claim dates from its call's end, so that a later record of this saga can't replace another saga's claim.
     """
     if saga.state not in LASTING:
         return ()
@@ -56,7 +57,8 @@ def claims_of(saga: ClosedSaga, decided: int, envelope: EnvelopeCodec) -> tuple[
         key = StepId(saga.id, step.call.execution, step.no)
         # A step records its business actions among its locks, with a prefix.
         actions = [lock for lock in step.call.locks if lock.startswith(ACTION)]
-        claims |= {action: sealed_claim(action, key, decided, envelope) for action in actions}
+        claimed = microseconds(step.ended or saga.decided)
+        claims |= {action: sealed_claim(action, key, claimed, envelope) for action in actions}
     return tuple(claims.values())
 
 

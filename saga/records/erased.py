@@ -11,7 +11,7 @@ from countermand.saga.audit.database import EntryRow, ReceiptRow, RecordRow
 from countermand.saga.audit.entries import AuditEntry, CloseEntry, RevokeEntry, StepEntry
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import EffectKind
-from countermand.saga.records.statements import microseconds
+from countermand.saga.records.timestamps import microseconds
 
 _ENTRY = TypeAdapter[AuditEntry](AuditEntry)
 

@@ -12,9 +12,10 @@ from datetime import UTC, datetime, timedelta
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecution
 
+from countermand.saga.history.extract import decode, recorded_steps
 from countermand.saga.history.runs import APPLICATION_SAGA
-from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_USER, if_found, owner_query
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState

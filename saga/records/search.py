@@ -14,7 +14,7 @@ from itertools import islice
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.exception_formatting import as_title

@@ -15,7 +15,6 @@ that a list reads little more than the rows that it returns.
 import secrets
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, TypeVarTuple
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
@@ -39,10 +38,10 @@ from countermand.saga.model.types import Principal
 from countermand.saga.records.claims import OncePerClaim, restore_claim
 from countermand.saga.records.jobs import mark_outdated
 from countermand.saga.records.search import SagaFilters, SagaQuery
+from countermand.saga.records.timestamps import microseconds
 
 ColumnsT = TypeVarTuple("ColumnsT")
 
-EPOCH = datetime.fromtimestamp(0, UTC)
 
 _COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
 
@@ -132,11 +131,6 @@ class SagaRecordWrite(NamedTuple):
         return {version.leaf: version.digest for version, _ in stored}
 
 
-def microseconds(time: datetime) -> int:
-    """Convert a time to microseconds since the epoch, as the tables store it."""
-    return (time - EPOCH) // timedelta(microseconds=1)
-
-
 def _execution_of(saga: ClosedSaga) -> str:
     return saga.first_call.execution
 
@@ -175,7 +169,7 @@ def _update_record(record: _RecordColumns, saga: ClosedSaga, connection: Connect
         # The append of an earlier version was retried, and arrives after that of a later version.
         return record
 
-    # A later version, as by the residuals workflow, may not name the tool that caused the rollback.
+    # A later version, as by a later segment, may not name the tool that caused the rollback.
     failed_tool = saga.failed_tool or record.failed_tool
     statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
     connection.execute(statement.filter_by(id=record.id))

@@ -7,7 +7,7 @@ rows.
 
 Undos act on what a record says. So ``SagaRecordStore.find`` first checks the record against its signed audit receipts.
 
-Each workflow that closes a saga adds a version to its record: a list item, and a body for undos. A saga id may be
+Each seal of a saga's ledger adds a version to its record: a list item, and a body for undos. A saga id may be
 reused, and each execution has its own record.
 """
 
@@ -32,8 +32,9 @@ from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
 from countermand.saga.audit.watermarks import WatermarkStore
-from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of, load_payloads
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.payloads import load_payloads
+from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Ownership, Scope
 from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.errors import AuditError
@@ -56,7 +57,8 @@ from countermand.saga.records.search import (
     origin_labels,
     term,
 )
-from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
+from countermand.saga.records.statements import SagaRecordWrite, owned_by
+from countermand.saga.records.timestamps import EPOCH, microseconds
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
 T = TypeVar("T")
@@ -470,7 +472,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
         contents.terms | _effect_terms_of(saga),
         line=await seal(client, item, location_of(_LIST_ITEM, *location_columns)),
         body=await seal(client, saga, location_of(_BODY, *location_columns)),
-        claims=claims.claims_of(saga, microseconds(saga.decided), envelope_of(client)),
+        claims=claims.claims_of(saga, envelope_of(client)),
     )
 
 

@@ -6,59 +6,50 @@ a workflow did after the backup is unknown, so an operator has to decide.
 
 Nothing here needs a worker or the code of a tool, and every part can be repeated.
 
-A held saga's steps go to its residuals workflow, which runs no undo until an operator decides.
+A held saga gets a new segment, which runs no undo until an operator decides.
 """
 
 import asyncio
 import re
 import uuid
 from collections.abc import Collection
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
-from temporalio.common import WorkflowIDConflictPolicy
 from temporalio.service import RPCError
 
 from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.execution.residuals_workflow import ResidualsInput, ResidualsWorkflow
-from countermand.saga.execution.size_limits import slim
-from countermand.saga.history.restore_markers import RESTORED, STOPPED, after_backup, held_for_operator
-from countermand.saga.history.runs import (
-    ClosedSaga,
-    all_steps,
-    describe_workflow,
-    inherited_options,
-    read_closed,
-    read_closed_since,
-    read_execution,
-)
-from countermand.saga.history.steps import RecordedStep, decode
+from countermand.saga.history.extract import sealed
+from countermand.saga.history.load import all_steps, read_ledger
+from countermand.saga.history.release_0_6 import TYPES_OF_0_6
+from countermand.saga.history.restore_markers import STOPPED, after_backup, held_for_operator
+from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_closed_since, read_execution
+from countermand.saga.history.segments import Segments, locate, locate_by_run
 from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
     StoredData,
     bounded_gather,
     if_found,
-    initial_state,
-    owner_in,
-    read_start_input,
     wait_until_lists_are_current,
 )
+from countermand.saga.ledger.fold import apply
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.locks.activities import restore_locks
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
-from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, REVOKE, saga_id_of
+from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, SETTLE_TYPE, SagaName, saga_id_of
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, SagaOptions, StepContext
+from countermand.saga.model.types import CallOutcome, FrozenModel, SagaOptions, StepContext
 from countermand.saga.records.reservations import LimitReservation
 from countermand.saga.records.store import append_closed, records_of
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
-from countermand.saga.recovery.saga_reader import workflows_of
-from countermand.saga.recovery.terminated_saga import RecoveryAction, decide_recovery, read_snapshot
+from countermand.saga.recovery.send import start_segment
+from countermand.saga.recovery.terminated_saga import needs_recovery
 
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
@@ -68,12 +59,12 @@ _STARTERS = ("ChatSession", BATCH_TYPE, "RevocationJob")
 
 _UNDER_WAY = (
     "ExecutionStatus = 'Running' AND (SagaState IN ('open', 'compensating', 'needs_attention') "
-    f"OR WorkflowType IN {(*_STARTERS, 'UndoSaga', 'ResidualsWorkflow')} "
+    f"OR WorkflowType IN {(*_STARTERS, SETTLE_TYPE, *TYPES_OF_0_6)} "
     f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
 )
 
-_DELIVERY_ID = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
-"""Matches the id of a workflow that delivers a late result or a completion, and captures its saga's id."""
+_DELIVERY_ID = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):([0-9a-f]{{8}}):\d+/")
+"""Matches the id of a workflow that delivers a late result or a completion, and captures its saga's name."""
 
 _APPEND_ARGUMENTS: list[Any] = [SagaAuditEntries, ClosedSaga | None]
 
@@ -132,7 +123,7 @@ async def hold_everything(client: Client) -> PostRestoreReport:
 
     Temporal lists a new workflow only after a delay, so this repeats until a round finds nothing left to do.
     """
-    held: set[str] = set()
+    held: dict[SagaName, str] = {}
     stopped: set[str] = set()
     while True:
         await wait_until_lists_are_current(client)
@@ -140,23 +131,23 @@ async def hold_everything(client: Client) -> PostRestoreReport:
         runs = await _unfinished_workflows(client)
         active = _those_that_may_act(runs)
         starters = {run.id for run in active if run.workflow_type in _STARTERS}
-        others = {run.id for run in active} - starters
+        others = [run for run in active if run.id not in starters]
 
-        closed_sagas = {saga_id_of(run.id) for run in runs if run.status is not _RUNNING}
-        lost_sagas = await _in_need_of_recovery(client, [*(closed_sagas - held)])
-        active_sagas = {_saga_of(workflow_id) for workflow_id in others}
-        to_hold = (lost_sagas | active_sagas) - held
-        # Holding a saga replaces its residuals workflow, and the new one must keep running.
-        to_stop = {workflow_id for workflow_id in others if not workflow_id.startswith(RESIDUALS)}
+        closed = await bounded_gather(partial(_saga_of, client), [run for run in runs if run.status is not _RUNNING])
+        sagas = [saga for saga in closed if saga and needs_recovery(saga)]
+        sagas += filter(None, await bounded_gather(partial(_saga_of, client), others))
+        to_hold = {saga.name: saga for saga in sagas if saga.name not in held}
+        # Holding a saga replaces its segment, and the new one must keep running.
+        to_stop = {run.id for run in others if run.workflow_type != SETTLE_TYPE}
 
         await bounded_gather(partial(_stop, client), starters)
-        await bounded_gather(partial(_hold, client), to_hold)
+        await bounded_gather(partial(_hold, client), to_hold.values())
         # A saga is stopped only after it is held, or the janitor could undo it.
         await bounded_gather(partial(_stop, client), to_stop)
 
         if not (starters or to_hold or to_stop):
-            return PostRestoreReport(sagas=tuple(sorted(held)), stopped=tuple(sorted(stopped)))
-        held.update(to_hold)
+            return PostRestoreReport(sagas=tuple(sorted(held.values())), stopped=tuple(sorted(stopped)))
+        held |= {name: saga.id for name, saga in to_hold.items()}
         stopped.update(starters)
 
 
@@ -165,16 +156,6 @@ async def _unfinished_workflows(client: Client) -> list[WorkflowExecutionDescrip
     listed = {run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")}
     described = await bounded_gather(partial(describe_workflow, client), listed)
     return [run for run in described if run]
-
-
-async def _in_need_of_recovery(client: Client, saga_ids: list[str]) -> set[str]:
-    """Select the sagas for which the janitor would start something."""
-    snapshots = await bounded_gather(partial(read_snapshot, client), saga_ids)
-    return {
-        saga_id
-        for saga_id, snapshot in zip(saga_ids, snapshots, strict=True)
-        if decide_recovery(snapshot) is not RecoveryAction.NONE
-    }
 
 
 def _those_that_may_act(runs: Collection[WorkflowExecutionDescription]) -> list[WorkflowExecutionDescription]:
@@ -197,69 +178,48 @@ def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str
     return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
 
 
-def _saga_of(workflow_id: str) -> str:
-    """Like ``saga_id_of``, but also for a workflow that delivers a late result or a completion."""
-    if delivery := _DELIVERY_ID.match(workflow_id):
-        return delivery[1]
-    return saga_id_of(workflow_id)
+async def _saga_of(client: Client, run: WorkflowExecution) -> Segments | None:
+    """Like ``locate_by_run``, but also for a workflow that delivers a late result or a completion."""
+    if delivery := _DELIVERY_ID.match(run.id):
+        return await locate(client, delivery[1], delivery[2])
+    return await locate_by_run(client, run)
 
 
 async def _stop(client: Client, workflow_id: str) -> None:
     await if_found(client.get_workflow_handle(workflow_id).terminate(reason=STOPPED))
 
 
-async def _hold(client: Client, saga_id: str) -> None:
-    """Hold a saga for an operator: start its residuals workflow with all known steps, replacing a running one."""
-    workflows = await workflows_of(client, saga_id)
-    if not workflows:
+async def _hold(client: Client, segments: Segments) -> None:
+    """Hold a saga for an operator: start a segment with all known steps, in place of any that is running."""
+    if segments.writer is None:
         return
-    execution = await read_execution(client, saga_id) or ""
-    recorded = await all_steps(client, saga_id)
-    closed = await read_closed(client, saga_id, execution)
-    handed_over: list[RecordedStep] = []
-    has_rolled_back_steps = False
-    # That workflow is about to be replaced. It may have received steps, such as a late effect, that are nowhere else.
-    if workflows[-1].id.startswith(RESIDUALS):
-        handed_over = await _handed_over(client, workflows[-1].id, recorded)
-        replaced = await read_start_input(client, workflows[-1].id, ResidualsInput)
-        has_rolled_back_steps = replaced.has_rolled_back_steps
+    ledger = await read_ledger(client, segments)
+    saga = ledger.saga
+    await _restore_reservations(client, saga.steps)
+    closed = await read_closed(client, *segments.name)
+    if closed is not None and (saga.updated is None or closed.decided > saga.updated):
+        # Only Temporal was restored, or from an older backup than the database.
+        saga = apply(saga, sealed(closed, closed.decided))
 
-    if recorded:
-        first_call = recorded[0].call
+    if saga.steps:
+        first_call = saga.steps[0].call
     else:
         # The saga had made no call in the backup, but may have since. The placeholder needs only its ids and its owner.
-        owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
-        first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
+        saga_id, execution = segments.name
+        first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=saga.principal)
     placeholder = after_backup(first_call)
-
-    # If only Temporal was restored, the record has steps that the history lacks. For a step that is in
-    # several of these lists, the last list wins.
-    from_record = closed.steps if closed else ()
-    by_identity = {_identity(step): step for step in (*from_record, *recorded, *handed_over, placeholder)}
-    steps = sorted(by_identity.values(), key=lambda step: step.no)
-    await _restore_reservations(client, recorded)
+    steps = {step.name: held_for_operator(step) for step in (*saga.steps, placeholder)}
     # A committed saga has released its locks. Its revocation has them again only once its first undo has begun.
-    is_revoked = any(workflow.id.startswith(REVOKE) for workflow in workflows)
-    if not is_revoked or any(step.undo_no for step in steps):
-        await bounded_gather(partial(restore_locks, client), [step for step in steps if step.in_effect])
+    if not saga.is_revoked or any(step.undo_no for step in saga.steps):
+        await bounded_gather(partial(restore_locks, client), [step for step in saga.steps if step.in_effect])
 
-    start = ResidualsInput(
-        saga_id=saga_id,
-        cause=_cause_of_hold(workflows, closed),
-        steps=slim(map(held_for_operator, steps)),
-        has_rolled_back_steps=has_rolled_back_steps,
-        options=await inherited_options(client, saga_id, SagaOptions()),
-    )
-    attributes = initial_state(saga_id, start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)
-    await client.start_workflow(
-        ResidualsWorkflow.run,
-        start,
-        id=f"{RESIDUALS}{saga_id}",
-        task_queue=workflows[0].task_queue,
-        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
-        search_attributes=attributes,
-        memo={RESTORED: True},
-    )
+    cause = ledger.saga.cause if ledger.saga.held else None
+    saga = replace(saga, by_name=steps, cause=cause or _cause_of_hold(segments, closed), final_state=None, why=None)
+    handover = saga.handover(await ledger.options(client, SagaOptions()))
+    await start_segment(client, segments, handover, state=SagaState.NEEDS_ATTENTION)
+    for run in segments.later:
+        if run.status is _RUNNING:
+            await _stop(client, run.id)
 
 
 async def _restore_reservations(client: Client, steps: Collection[RecordedStep]) -> None:
@@ -271,47 +231,12 @@ async def _restore_reservations(client: Client, steps: Collection[RecordedStep])
             await reservation.set_counted(counted=not is_free)
 
 
-def _identity(step: RecordedStep) -> tuple[str, str]:
-    """A step's key and its tool. After a reset, two tools may have had the same key."""
-    return step.call.step_key, step.tool
-
-
-def _cause_of_hold(workflows: list[WorkflowExecutionDescription], closed: ClosedSaga | None) -> RollbackCause:
+def _cause_of_hold(segments: Segments, closed: ClosedSaga | None) -> RollbackCause:
     """Tell the operator which state a saga had in the backup, and which state its record has."""
-    # If the saga was held before, the workflow that held it does not show the state in the backup.
-    from_backup = [run for run in workflows if RESTORED not in run.raw_info.memo.fields] or workflows
-    state = from_backup[-1].typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
-    message = f"a backup was restored in which it was {state}"
+    message = f"a backup was restored in which it was {segments.state or SagaState.OPEN}"
     if closed:
         message += f"; its record says {closed.state}"
     return RollbackCause(kind=CauseKind.RESTORED, message=f"{message}: what it did afterwards is unknown")
-
-
-async def _handed_over(client: Client, workflow_id: str, recorded: Collection[RecordedStep]) -> list[RecordedStep]:
-    """Return the steps that a residuals workflow received, oldest first.
-
-    A step whose undo has begun since is left out, because its ``recorded`` version is newer.
-    """
-    undo_starts = {_identity(step): step.undo_started for step in recorded}
-    steps: list[RecordedStep] = []
-    async for event in client.get_workflow_handle(workflow_id).fetch_history_events():
-        for step in await _steps_received_in(client, event):
-            undo_started = undo_starts.get(_identity(step))
-            if undo_started is None or undo_started < event.event_time.ToDatetime(UTC):
-                steps.append(step)
-    return steps
-
-
-async def _steps_received_in(client: Client, event: HistoryEvent) -> Collection[RecordedStep]:
-    """The steps that an event gave to a residuals workflow: as the workflow's input, or by a signal."""
-    started = event.workflow_execution_started_event_attributes
-    if started.HasField("input"):
-        start = await decode(client.data_converter, started.input, ResidualsInput)
-        return start.steps
-    signal = event.workflow_execution_signaled_event_attributes
-    if signal.signal_name == "countermand.reopen":
-        return await decode(client.data_converter, signal.input, list[RecordedStep])
-    return ()
 
 
 async def append_lost(client: Client, log: AuditLog) -> int:

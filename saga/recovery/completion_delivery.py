@@ -8,7 +8,7 @@ the report whatever happens next. What the delivery does depends on the step:
 - The step is busy, or no worker runs: the delivery is retried (``queued``).
 - The step has ended, and the report changes nothing (``ignored``).
 - The transfer was done, and has failed after all: an open saga fails (``applied``). Otherwise the report is rejected.
-- The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
+- The saga was rolled back, but the transfer took effect: its next segment undoes it (``reopened``).
 
 A step's ``compensation`` is the state of its undo. Its ``call.reference`` is the provider's id for the call, and is set
 only if the call has been pending.
@@ -38,17 +38,19 @@ from countermand.saga.execution.ledger import (
     check_reference,
     check_signature,
 )
-from countermand.saga.execution.residuals_workflow import ResidualsInput
 from countermand.saga.execution.results import is_other_result, recorded_args, result_payload
-from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import Ledger, load
+from countermand.saga.history.runs import closed_sagas_of
+from countermand.saga.history.segments import locate
 from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted, wait_until_lists_are_current
+from countermand.saga.ledger.saga import RecordedSaga
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import DELIVER_COMPLETION, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.errors import CountermandError, ReturnedRefusal, ToolError, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
-from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
+from countermand.saga.model.ids import COMPLETION, SagaName, saga_id_of
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import (
     LASTING,
@@ -63,8 +65,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions, StepContext
 from countermand.saga.pipeline.attempts import LateResult
-from countermand.saga.recovery.residuals_client import reopen
-from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga
+from countermand.saga.recovery.send import after_first_round, load_after_first_round, locate_resumed, reopen
 
 DeliveryStatus = Literal["applied", "queued", "ignored", "reopened"]
 
@@ -100,8 +101,8 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
             call is reported as failed, too late for a saga that has counted it as done.
         TemporalUnreachable: It is not known yet whether the step exists. Send the completion again.
     """
-    saga, step = await _find_step(client, completion)
-    completion = completion.model_copy(update={"saga_id": saga.id})
+    ledger, step = await _find_step(client, completion)
+    completion = completion.model_copy(update={"saga_id": ledger.segments.name.saga_id})
     if signer is not None:
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
     handle = client.get_workflow_handle(_delivery_id(completion, step))
@@ -111,7 +112,7 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
             RETRY_ACTIVITY,
             RetryActivityInput(activity=DELIVER_COMPLETION, args=(completion,)),
             id=handle.id,
-            task_queue=saga.task_queue,
+            task_queue=ledger.segments.task_queue,
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
         )
     try:
@@ -161,8 +162,8 @@ async def deliver_completion(completion: StepCompletion) -> DeliveryStatus:
 
 async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus:
     """Give a completion to the step that waits for it. If none does, correct the ended step if that is necessary."""
-    saga, step = await _find_step(client, completion)
-    options = await inherited_options(client, saga.id, SagaOptions())
+    ledger, step = await _find_step(client, completion)
+    options = await ledger.options(client, SagaOptions())
     check_signature(completion, options.approver)
     if not completion.undo and completion.key != step.call.for_tool().key:
         # It is about a part that was undone before the call was resent.
@@ -170,7 +171,7 @@ async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus
     tool = served_tools().named(step.tool)
     delivery = ValidatedCompletion(completion=completion, result=_validated(tool, step, completion.result))
 
-    if _part_undone_with(completion.key, step) is None and await _offer(client, delivery):
+    if _part_undone_with(completion.key, step) is None and await _offer(client, ledger.segments.name, delivery):
         return "applied"
     if completion.status == "changed":
         # A hint has no outcome with which to correct a step.
@@ -182,7 +183,11 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
     """Act on a completion that no workflow waits for. If it contradicts the saga's rollback, reopen its step."""
     completion = delivery.completion
     # The step is read again, because it may have ended while the completion was offered.
-    saga, step = await _find_step(client, completion)
+    ledger, step = await _find_step(client, completion)
+    if ledger.saga.why is not None:
+        await after_first_round(client, *ledger.segments.name)
+        ledger, step = await _find_step(client, completion)
+    saga = ledger.saga
     if tool.effect is EffectKind.READ:
         return "ignored"
     if step.outcome is CallOutcome.DONE and not completion.undo:
@@ -193,32 +198,37 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
             )
         # The saga knew that the call was done, and so has kept or undone it.
         return "ignored"
-    # The saga's workflow was terminated, and its recovery has not begun. That may yet undo the step.
-    awaits_recovery = saga.state in UNFINISHED and saga.residuals is None
-    if saga.running or awaits_recovery:
+    if _may_yet_undo(ledger):
         raise _not_yet()
 
     corrected = _after_undo(saga, step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
     if corrected is None:
         return "ignored"
     what_happened = completion.failure or "it had its effect late"
-    await reopen_step(client, saga, corrected, f"{step.tool}: {what_happened}")
+    await reopen_step(client, ledger, corrected, f"{step.tool}: {what_happened}")
     return "reopened"
 
 
-async def _find_step(client: Client, completion: StepCompletion) -> tuple[RecordedSaga, RecordedStep]:
+def _may_yet_undo(ledger: Ledger) -> bool:
+    """Whether a saga has yet to commit, to roll back or to be recovered, and so may undo an effect by itself."""
+    segments = ledger.segments
+    is_open = segments.is_running or ledger.saga.state in UNFINISHED
+    return is_open and not segments.later and ledger.saga.state not in LASTING
+
+
+async def _find_step(client: Client, completion: StepCompletion) -> tuple[Ledger, RecordedStep]:
     """Read the saga and the step that a completion is about. Raises ``InvalidCompletion``."""
     key = step_of(completion)
     for saga_id in [completion.saga_id] if completion.saga_id else await _saga_ids_of(client, key):
-        saga = await read_recorded_saga(client, saga_id)
-        steps = saga.steps if saga else ()
+        ledger = await load(client, saga_id, key.execution)
+        steps = ledger.saga.steps if ledger else ()
         step = next((step for step in steps if step.call.step_key == key.call_key), None)
-        if saga is None or step is None:
+        if ledger is None or step is None:
             continue
         is_for_own_undo = completion.undo and _part_undone_with(completion.key, step) is None
         if is_for_own_undo and step.compensation is CompensationStatus.NONE:
-            raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
-        return saga, step
+            raise InvalidCompletion(f"step {step.no} of {ledger.saga.id} is not being undone")
+        return ledger, step
     raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
 
 
@@ -262,22 +272,24 @@ def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) ->
         raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
 
 
-async def _offer(client: Client, delivery: ValidatedCompletion) -> bool:
-    """Send a completion to each of the saga's workflows in start order; return True once one accepts it."""
-    for workflow_id in workflow_ids_of(delivery.completion.saga_id):
-        handle = client.get_workflow_handle(workflow_id)
-        try:
-            if await if_found(handle.execute_update(COMPLETE, delivery)):
-                return True
-        except WorkflowUpdateFailedError as error:
-            rejection = error.cause if isinstance(error.cause, ApplicationError) else _not_yet()
-            if rejection.type == NOT_AWAITED:
-                # A later workflow may have taken the step over.
-                continue
-            if rejection.type == INVALID:
-                raise InvalidCompletion(rejection.message) from None
+async def _offer(client: Client, saga: SagaName, delivery: ValidatedCompletion) -> bool:
+    """Send a completion to the saga's writer, and return whether that has taken it."""
+    segments = await locate_resumed(client, *saga)
+    if segments is None or segments.writer is None:
+        return False
+    handle = client.get_workflow_handle(segments.writer.id, run_id=segments.writer.run_id)
+    try:
+        if await if_found(handle.execute_update(COMPLETE, delivery)):
+            return True
+    except WorkflowUpdateFailedError as error:
+        rejection = error.cause if isinstance(error.cause, ApplicationError) else _not_yet()
+        if rejection.type == INVALID:
+            raise InvalidCompletion(rejection.message) from None
+        if rejection.type != NOT_AWAITED:
             raise _not_yet() from None
-    return False
+    # The writer may have handed the step over meanwhile.
+    now = await locate(client, *saga)
+    return now is not None and now.next_id != segments.next_id and await _offer(client, saga, delivery)
 
 
 def _not_yet() -> ApplicationError:
@@ -310,13 +322,13 @@ def _after_undo(saga: RecordedSaga, step: RecordedStep, completion: StepCompleti
     changes = {
         "compensation": CompensationStatus.FAILED,
         # This gives the next undo a new key. Under the old key, the provider would repeat its old response.
-        "failed_undo": step.undo_ended,
+        "failed_undo": step.undo_ended or saga.updated,
         "message": completion.failure,
         # Only the undo has failed, so the step is not rechecked for a late request of its call.
         "check": None,
         "stray_attempt": False,
     }
-    return step.model_copy(update=changes)
+    return step.reopened(**changes)
 
 
 def _after_call(
@@ -328,7 +340,7 @@ def _after_call(
         raise InvalidCompletion(f"step {step.no} of {saga.id} was refused, and has never been pending")
     if delivery.result is None:
         # A call that is done has a result, so the provider reports that this call has failed.
-        return _after_failed_call(saga, step, tool)
+        return _after_failed_call(step, tool)
 
     if tool.fenced and step.compensation is not CompensationStatus.NONE:
         # A ``fenced`` tool's provider rejects a call that arrives after its undo, so the undo covers this effect.
@@ -340,16 +352,15 @@ def _after_call(
     return landed(step, tool, delivery.result)
 
 
-def _after_failed_call(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> RecordedStep | None:
+def _after_failed_call(step: RecordedStep, tool: ToolSpec) -> RecordedStep | None:
     """Return the step as refused, if it is a residual only because its call's outcome was unknown; otherwise None."""
-    has_open_residuals = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-    if not has_open_residuals:
+    if step.is_settled:
         return None
     if tool.undoes_without_result(step.call) or step.compensation is CompensationStatus.DONE:
         # The undo does not depend on the call's outcome, or is done already.
         return None
     changes = {"outcome": CallOutcome.REFUSED, "compensation": CompensationStatus.NOOP, "stray_attempt": False}
-    return step.model_copy(update=changes)
+    return step.reopened(**changes)
 
 
 # Undoes an effect that was reported after its attempt was abandoned, unless the saga keeps the step.
@@ -360,17 +371,13 @@ async def hold_late_result(late: LateResult) -> None:
     """Make a late effect a residual. It fails, and so is retried, while the saga may still undo the effect itself."""
     client = activity.client()
     saga_id = late.call.saga_id
-    saga = await read_recorded_saga(client, saga_id)
-    if saga is None:
+    ledger = await load_after_first_round(client, saga_id, late.call.execution)
+    if ledger is None:
         raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
-
-    # A workflow that has rolled back may not have handed its steps to the residuals workflow yet. If its saga has
-    # committed or is kept, or that workflow exists, there is no handover to wait for.
-    is_still_closing = saga.running and saga.state not in LASTING and not saga.residuals
-    if saga.state in UNFINISHED or is_still_closing:
+    if _may_yet_undo(ledger):
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
 
-    steps = await all_steps(client, saga_id, late.call.execution)
+    steps = ledger.saga.steps
     for step in steps:
         if step.no != late.call.step_no or step.tool != late.tool:
             continue
@@ -380,9 +387,9 @@ async def hold_late_result(late: LateResult) -> None:
             why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
             extra = _extra_step(steps, step, late.call, effect_no=late.call.attempt)
             duplicate = extra.model_copy(update={"outcome": CallOutcome.DONE, "result": late.result})
-            await reopen_step(client, saga, duplicate, why)
-        elif is_duplicate or _is_unwanted(step, tool, saga.state):
-            await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
+            await reopen_step(client, ledger, duplicate, why)
+        elif is_duplicate or _is_unwanted(step, tool, ledger.saga.state):
+            await reopen_step(client, ledger, landed(step, tool, late.result), f"{late.tool} had its effect late")
 
 
 def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> bool:
@@ -415,26 +422,16 @@ def _extra_step(
     return RecordedStep(tool=step.tool, call=call, args=step.args, outcome=CallOutcome.UNKNOWN, stray_attempt=False)
 
 
-async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
-    """Hand a corrected step of a saga that has ended to its residuals workflow, starting that if necessary."""
-    residuals = ResidualsInput(
-        saga_id=saga.id,
-        cause=RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
-        steps=(step,),
-        # Once the step is resolved, the saga returns to the state that it has now.
-        final_state=saga.residuals or saga.state,
-        # A saga without a state has published no search attributes, so its server may lack them.
-        options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
-    )
-    await reopen(client, residuals, task_queue=saga.task_queue)
+async def reopen_step(client: Client, ledger: Ledger, step: RecordedStep, why: str) -> None:
+    """Make a corrected step of a saga that has ended a residual."""
+    cause = RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why)
+    await reopen(client, ledger.segments.name, [step], cause)
 
 
 def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) -> bool:
     """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
         # Say an email got no response, its probe did not find it, and the saga continued or was rolled back without it.
-        # ``step.probe`` has only the answers that the saga's own workflow got. If a recovery or the residuals workflow
-        # has probed, the step still reads as unknown, and only the saga's state shows that it was given up.
         ended_without_commit = state in {*UNDONE, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
         was_given_up = step.outcome is CallOutcome.UNKNOWN and ended_without_commit
         return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
@@ -457,4 +454,4 @@ def landed(step: RecordedStep, tool: ToolSpec, result: JsonObject) -> RecordedSt
         "failed_undo": step.undo_ended if step.compensation is CompensationStatus.NOOP else None,
         "message": "",
     }
-    return step.model_copy(update=changes)
+    return step.reopened(**changes)

@@ -2,7 +2,7 @@
 
 A workflow that is terminated, or times out, runs no more code, so it can't roll its saga back. Say an operator
 terminates an order after its card was charged. Temporal then lists a closed workflow whose ``SagaState`` is still
-``open``. The next sweep finds that workflow, and starts ``recover/<saga id>``, which refunds the charge.
+``open``. The next sweep finds that workflow, and starts the saga's next segment, which refunds the charge.
 
 Each worker of the janitor's task queue sweeps the recently closed workflows every few seconds. That only reads from
 Temporal, which Temporal Cloud does not bill. A Temporal Schedule names that queue, can be paused, and starts a full
@@ -39,20 +39,17 @@ from temporalio.runtime import Runtime
 from temporalio.service import RPCError
 
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.size_limits import slim
-from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.restore_markers import was_held, was_stopped
-from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, read_execution
-from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted, start_marker
+from countermand.saga.history.release_0_6 import TYPES_OF_0_6
+from countermand.saga.history.runs import closed_sagas_of
+from countermand.saga.history.segments import CUT_OFF, RUNNING, locate_by_run, published_state
+from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, listed, quoted, start_marker
 from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, SWEEP, RetryActivityInput
-from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
+from countermand.saga.model.idempotency_keys import saga_digest
+from countermand.saga.model.ids import append_id, saga_id_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
-from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import FrozenModel, SagaOptions
-from countermand.saga.recovery.residuals_client import CUT_OFF
 from countermand.saga.recovery.stuck import read_backlog, stuck_workflows
-from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSagaInput, start_undo
+from countermand.saga.recovery.terminated_saga import recover_located
 
 _logger = logging.getLogger("countermand")
 
@@ -65,6 +62,8 @@ LEFT_UNFINISHED = (
 A workflow that was terminated or timed out is listed in any state. It may not have handed over its residuals yet, or
 written its audit entries.
 """
+
+_RUNNING_OF_0_6 = f"WorkflowType IN {TYPES_OF_0_6} AND ExecutionStatus = 'Running'"
 
 VISIBILITY_LAG = timedelta(minutes=1)
 """How late a closed workflow may appear in a listing."""
@@ -110,22 +109,13 @@ async def sweep(client: Client, request: SweepInput) -> SweepResult:
     An error with one saga does not stop the others: it is in ``problems``, and the next sweep tries again.
     """
     began = datetime.now(UTC)
-    candidates = await _closed_runs_by_saga(client, request)
+    candidates = await _runs_by_saga_id(client, request)
 
     recovered: list[str] = []
     problems: list[str] = []
     for saga_id in sorted(candidates):
         try:
-            if await recover(client, saga_id, request.options):
-                recovered.append(saga_id)
-            for run in candidates[saga_id]:
-                if await recover_superseded(client, run, request.options):
-                    recovered.append(saga_id)
-                # A saga that had ended may have been cut off before its entries reached the audit log. A saga that was
-                # still open gets its entries from its recovery.
-                was_open = run.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
-                if run.status in CUT_OFF and not was_open:
-                    await resume_append(client, run)
+            recovered += await _recover_runs(client, candidates[saga_id], request.options)
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")
 
@@ -140,19 +130,34 @@ async def sweep(client: Client, request: SweepInput) -> SweepResult:
     )
 
 
-async def _closed_runs_by_saga(client: Client, request: SweepInput) -> dict[str, list[WorkflowExecution]]:
-    """List the closed workflow runs whose saga may not have ended, by the saga's id."""
+async def _runs_by_saga_id(client: Client, request: SweepInput) -> dict[str, list[WorkflowExecution]]:
+    """List the runs that may have left their saga unfinished, or that no worker continues."""
     query = LEFT_UNFINISHED
     if request.since is not None:
         query += f" AND CloseTime >= '{request.since.isoformat()}'"
+    query = f"(({query}) OR ({_RUNNING_OF_0_6}))"
     if request.saga_id is not None:
-        workflow_ids = ", ".join(map(quoted, workflow_ids_of(request.saga_id)))
-        query += f" AND WorkflowId IN ({workflow_ids})"
+        query += f" AND {SAGA_DIGEST.name} = {quoted(saga_digest(request.saga_id))}"
 
     runs: dict[str, list[WorkflowExecution]] = {}
     async for run in client.list_workflows(query):
-        runs.setdefault(saga_id_of(run.id), []).append(run)
+        if request.saga_id in {None, saga_id_of(run.id)}:
+            runs.setdefault(saga_id_of(run.id), []).append(run)
     return runs
+
+
+async def _recover_runs(client: Client, runs: list[WorkflowExecution], options: SagaOptions) -> list[str]:
+    """Recover the sagas of some runs, and return their names. An id that was used again has several sagas."""
+    recovered: list[str] = []
+    for run in runs:
+        segments = await locate_by_run(client, run)
+        if segments is not None and await recover_located(client, segments, options):
+            recovered.append(segments.id)
+        # A saga that had ended may have been cut off before its entries reached the audit log. A saga that was still
+        # open gets its entries from its recovery.
+        if run.status in {*CUT_OFF, RUNNING} and published_state(run) is not SagaState.OPEN:
+            await resume_append(client, run)
+    return recovered
 
 
 @activity.defn(name=SWEEP)
@@ -201,12 +206,26 @@ async def _delete_expired_records(client: Client) -> None:
 @asynccontextmanager
 async def sweeping(client: Client, task_queue: str) -> AsyncGenerator[None]:
     """Sweep at once and then every few seconds while the body runs, if this is the janitor's task queue."""
-    task = asyncio.create_task(_keep_sweeping(client, task_queue))
+    tasks = [asyncio.create_task(work(client, task_queue)) for work in (_keep_sweeping, _continue_0_6)]
     try:
         yield
     finally:
-        task.cancel()
-        await asyncio.wait([task])
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+async def _continue_0_6(client: Client, task_queue: str) -> None:
+    """Continue the rollbacks that release 0.6 has left on this task queue. They have never needed a janitor."""
+    while True:
+        try:
+            runs = await listed(client, f"{_RUNNING_OF_0_6} AND TaskQueue = {quoted(task_queue)}")
+            await _recover_runs(client, runs, SagaOptions())
+        except Exception as error:  # noqa: BLE001 - the worker must go on
+            _logger.debug("the rollbacks of release 0.6 could not be continued: %r", error)
+            await asyncio.sleep(SWEEP_EVERY.total_seconds())
+        else:
+            return
 
 
 async def _keep_sweeping(client: Client, task_queue: str) -> None:
@@ -300,83 +319,19 @@ async def clock_ahead(client: Client) -> timedelta:
     return nearest_own_time - started
 
 
-# Recovers a saga that was cut off, and whose workflow id was used again before the janitor found it.
-
-
-async def recover_superseded(client: Client, run: WorkflowExecution, options: SagaOptions) -> bool:
-    """Roll back an earlier execution of a workflow id, as the saga ``<id>:<execution>``. Returns whether that began.
-
-    Say ``order-7`` is terminated, and a new ``order-7`` starts before the next sweep. ``recover`` looks only at the
-    newest run, so it would miss the effects of the first.
-    """
-    state = SagaState(run.typed_search_attributes.get(SAGA_STATE, SagaState.OPEN))
-    is_sagas_own_workflow = run.id == saga_id_of(run.id)
-    was_lost = is_sagas_own_workflow and run.status in CUT_OFF and state in UNFINISHED
-    if run.status is None or not was_lost:
-        return False
-
-    execution = await read_execution(client, run.id, run.run_id)
-    if not await _is_superseded(client, run, execution):
-        return False
-    # After a restore, only an operator may start an undo.
-    if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
-        return False
-
-    steps = await all_steps(client, run.id, execution)
-    if all(SagaStep.of(step, tools_of(client)).leaves_no_effect for step in steps):
-        return False
-    saga_id = f"{run.id}:{execution}"
-    if await was_held(client, saga_id):
-        # A restore came after this execution's recovery had begun under that id.
-        return False
-
-    closed_as = run.status.name.lower()
-    start = UndoSagaInput(
-        saga_id=saga_id,
-        reason=f"the saga's workflow was {closed_as}, and its id was used again",
-        why=RecoveryTrigger(closed_as=closed_as, found=state),
-        # ``slim`` drops large arguments and results, which the undos then read from the histories.
-        steps=slim(steps),
-        options=await inherited_options(client, run.id, options),
-    )
-    return await start_undo(client, start, run.task_queue)
-
-
-async def _is_superseded(client: Client, run: WorkflowExecution, execution: str | None) -> bool:
-    """Whether a closed run was the last of its ``execution``, and another execution has its workflow id now."""
-    newest_execution = await read_execution(client, run.id)
-    if execution is None or execution == newest_execution:
-        return False
-    return not await _was_reset(client, run, execution)
-
-
-async def _was_reset(client: Client, run: WorkflowExecution, execution: str) -> bool:
-    """Whether a later run continued the same execution. That run may have committed the saga."""
-    # The list may not have that run yet.
-    described = await client.get_workflow_handle(run.id, run_id=run.run_id).describe()
-    if described.raw_description.workflow_extended_info.reset_run_id:
-        return True
-    # This finds a reset that has gone back to an earlier run.
-    ended = run.close_time or run.start_time
-    async for other in client.list_workflows(f"WorkflowId = {quoted(run.id)}"):
-        is_later = other.close_time is None or other.close_time > ended
-        if is_later and await read_execution(client, run.id, other.run_id) == execution:
-            return True
-    return False
-
-
 # Audit entries of a saga that had ended, and whose workflow was terminated before they reached the log.
 
 
 async def resume_append(client: Client, run: WorkflowExecution) -> None:
     """Resubmit the audit appends that a closed run had scheduled. The log ignores entries that it already has."""
-    async for payloads in scheduled_appends(client, run):
+    appends = [payloads async for payloads in scheduled_appends(client, run)]
+    for submission, payloads in enumerate(appends, start=1):
         arguments = await client.data_converter.decode(payloads)
         with suppress(WorkflowAlreadyStartedError):
             await client.start_workflow(
                 RETRY_ACTIVITY,
                 RetryActivityInput(activity=APPEND, args=tuple(arguments)),
-                id=f"{AUDIT}{run.id}",
+                id=append_id(run.id, submission),
                 task_queue=run.task_queue,
                 id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
             )

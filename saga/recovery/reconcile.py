@@ -6,33 +6,35 @@ idempotency key, and a key leads to its step. ``reconcile`` looks up each effect
 and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
 
 A saga is ``held`` if it was under way in a backup that was restored. It may then have steps that no history shows.
-``saga.residuals`` is the state of its residuals workflow, and ``saga.closed`` is set if only its record is left.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from enum import Enum, StrEnum, auto
+from enum import StrEnum
 from typing import NamedTuple
 
 from pydantic import Field, ValidationError
 from temporalio.client import Client
 
-from countermand.saga.execution.residuals_workflow import ResidualsInput
-from countermand.saga.history.runs import closed_sagas_of, read_execution, why_gone
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import Ledger, load
+from countermand.saga.history.runs import closed_sagas_of, why_gone
 from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.ledger.saga import RecordedSaga
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.idempotency_keys import ParsedKey, parse_call_key, saga_digest
+from countermand.saga.model.ids import SagaName
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.tool_options import EffectStatus, ListedEffect
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.saga.recovery.residuals_client import reopen
-from countermand.saga.recovery.saga_reader import RecordedSaga, list_saga_ids, read_recorded_saga
-from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.recovery.saga_reader import list_saga_ids
+from countermand.saga.recovery.send import reopen
+from countermand.saga.recovery.terminated_saga import is_lost, recover_located
 
 
 class DiscrepancyKind(StrEnum):
@@ -111,16 +113,21 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
     listed_ids = await list_saga_ids(client)
     saga_by_key = await _saga_ids_by_key(client, {key for _, key in listed}, listed_ids)
     named_by_effects = set(saga_by_key.values())
-    sagas = await read_recorded_sagas(client, named_by_effects | listed_ids)
+    newest = await _load_all(client, listed_ids | {saga.saga_id for saga in named_by_effects})
 
     # An effect can't be compared if its saga's record has expired, or if its saga is another application's.
-    expired_ids = {saga_id for saga_id in named_by_effects - sagas.keys() if await why_gone(client, saga_id)}
-    foreign = {saga.id: saga for saga in sagas.values() if _is_foreign(saga, tools, own_queues)}
-    left_out = expired_ids | foreign.keys()
-    sagas = {saga.id: _renamed(saga, new_names) for saga in sagas.values() if saga.id not in foreign}
+    ids_with_saga = {saga.saga_id for saga in newest}
+    expired = {
+        saga for saga in named_by_effects if saga.saga_id not in ids_with_saga and await why_gone(client, saga.saga_id)
+    }
+    # It may also be that of an earlier saga with the same id.
+    ledgers = newest | await _load_all(client, map(str, named_by_effects - newest.keys() - expired))
+    foreign = {name: ledger for name, ledger in ledgers.items() if _is_foreign(ledger, tools, own_queues)}
+    left_out = expired | foreign.keys()
+    sagas = {name: _renamed(ledger, new_names) for name, ledger in ledgers.items() if name not in foreign}
     effects = {(tool, key): found for (tool, key), found in listed.items() if saga_by_key.get(key) not in left_out}
 
-    used = _names_of_used_tools(sagas.values(), tools)
+    used = _names_of_used_tools([ledger.saga for ledger in sagas.values()], tools)
     unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
     if more := [tool for tool in unlisted if tool.list_effects]:
         # These tools of an application were found only through its sagas. Start over, to list effects first.
@@ -129,25 +136,26 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
     findings: list[Discrepancy] = []
     for (tool_name, key), (first, *further) in effects.items():
         tool = tools.named(tool_name)
-        saga_id = saga_by_key.get(key)
-        saga = sagas.get(saga_id or "")
-        if problem := _check_effect(tool, first, saga, began):
+        name = saga_by_key.get(key)
+        saga_id = name and name.saga_id
+        ledger = sagas.get(name) if name else None
+        if problem := _check_effect(tool, first, ledger, began):
             findings.append(_finding(problem, tool, first, saga_id))
-        if saga is None or not saga.running:
+        if ledger is None or not ledger.segments.is_running:
             duplicate = _DiscrepancyDetail(
                 DiscrepancyKind.DUPLICATE, f"the provider also lists {first.id} with this key"
             )
             findings += [_finding(duplicate, tool, effect, saga_id) for effect in further]
-    for saga in sagas.values():
-        findings += _missing_effects(saga, listing_tools, effects.keys(), began)
+    for ledger in sagas.values():
+        findings += _missing_effects(ledger, listing_tools, effects.keys(), began)
 
     return ReconciliationReport(
         began=began,
         effects=len(effects),
         sagas=len(sagas),
-        expired=sum(saga_by_key.get(key) in expired_ids for _, key in listed),
+        expired=sum(saga_by_key.get(key) in expired for _, key in listed),
         unlisted=tuple(tool.name for tool in unlisted if tool.effect is EffectKind.COMPENSABLE),
-        foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
+        foreign=tuple(sorted({ledger.segments.task_queue for ledger in foreign.values()})),
         findings=tuple(findings),
     )
 
@@ -162,10 +170,10 @@ def _new_names(tools: Iterable[ToolSpec]) -> dict[str, str]:
     return new_names
 
 
-def _renamed(saga: RecordedSaga, new_names: Mapping[str, str]) -> RecordedSaga:
+def _renamed(ledger: Ledger, new_names: Mapping[str, str]) -> Ledger:
     """Give a saga's steps the current names of their tools, under which their effects are listed."""
-    steps = [step.model_copy(update={"tool": new_names.get(step.tool, step.tool)}) for step in saga.steps]
-    return saga.model_copy(update={"steps": tuple(steps)})
+    steps = [step.changed(tool=new_names.get(step.tool, step.tool)) for step in ledger.saga.steps]
+    return replace(ledger, saga=replace(ledger.saga, by_name={step.name: step for step in steps}))
 
 
 async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], list[ListedEffect]]:
@@ -182,11 +190,11 @@ async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], list
     return effects
 
 
-def _is_foreign(saga: RecordedSaga, tools: Toolset, own_queues: Collection[str]) -> bool:
+def _is_foreign(ledger: Ledger, tools: Toolset, own_queues: Collection[str]) -> bool:
     """Whether a saga is another application's: it ran on another task queue, with a tool that this process lacks."""
-    if not own_queues or saga.task_queue in own_queues:
+    if not own_queues or ledger.segments.task_queue in own_queues:
         return False
-    return any(tools.find(step.tool) is None for step in saga.steps)
+    return any(tools.find(step.tool) is None for step in ledger.saga.steps)
 
 
 def _names_of_used_tools(sagas: Iterable[RecordedSaga], tools: Toolset) -> set[str]:
@@ -200,13 +208,13 @@ def _names_of_used_tools(sagas: Iterable[RecordedSaga], tools: Toolset) -> set[s
     return names
 
 
-async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[str, RecordedSaga]:
-    """The sagas of these ids, without those that have neither history nor record."""
-    recorded = await bounded_gather(lambda saga_id: read_recorded_saga(client, saga_id), saga_ids)
-    return {saga.id: saga for saga in recorded if saga is not None}
+async def _load_all(client: Client, names: Iterable[str]) -> dict[SagaName, Ledger]:
+    """The sagas of these names, without those that have neither history nor record."""
+    ledgers = await bounded_gather(lambda name: load(client, name), names)
+    return {ledger.segments.name: ledger for ledger in ledgers if ledger is not None}
 
 
-async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[str]) -> dict[str, str]:
+async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[str]) -> dict[str, SagaName]:
     """Find the saga of each key, among those that Temporal lists and those in the audit log. Omit foreign keys."""
     own_keys = [parsed for key in keys if (parsed := parse_call_key(key))]
     digests = {key.saga_digest for key in own_keys}
@@ -216,7 +224,10 @@ async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[
     by_digest: dict[str, list[str]] = {}
     for saga_id in sorted(listed_ids | logged_ids):
         by_digest.setdefault(saga_digest(saga_id), []).append(saga_id)
-    return {key.call_key: await _saga_id_of(client, key, by_digest.get(key.saga_digest, [])) for key in own_keys}
+    return {
+        key.call_key: SagaName(await _saga_id_of(client, key, by_digest.get(key.saga_digest, [])), key.execution)
+        for key in own_keys
+    }
 
 
 async def _saga_id_of(client: Client, key: ParsedKey, candidates: Sequence[str]) -> str:
@@ -226,9 +237,9 @@ async def _saga_id_of(client: Client, key: ParsedKey, candidates: Sequence[str])
         return f"unknown-{key.saga_digest}"
     if len(candidates) > 1:
         # Among millions of ids, two may have the same digest.
-        for saga in (await read_recorded_sagas(client, candidates)).values():
-            if any(step.call.execution == key.execution for step in saga.steps):
-                return saga.id
+        for saga_id in candidates:
+            if await load(client, saga_id, key.execution):
+                return saga_id
     return candidates[0]
 
 
@@ -239,32 +250,34 @@ def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep |
 
 
 def _check_effect(
-    tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga | None, began: datetime
+    tool: ToolSpec, effect: ListedEffect, ledger: Ledger | None, began: datetime
 ) -> _DiscrepancyDetail | None:
     """What is wrong with an effect that a provider lists, if anything is. ``began`` is the time of the listing."""
     if effect.status is EffectStatus.PASSED_ON:
         # A later call has taken the effect over, as a capture does with a hold.
         return None
-    if saga is None:
+    if ledger is None:
         return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, "no saga with this key has a history (any more)")
 
+    saga = ledger.saga
     step = _step_with(saga, effect.key, tool.name)
     # A running saga may yet record or undo the effect. An operator who accepts a saga accepts its unknown steps too.
-    if saga.running or _was_accepted(saga, step):
+    if ledger.segments.is_running or _was_accepted(saga, step):
         return None
     if step is None:
-        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, f"the newest execution of saga {saga.id} has no such step")
-    return _check_against_step(tool, effect, saga, step, began)
+        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, f"saga {saga.id} has no such step")
+    return _check_against_step(tool, effect, ledger, step, began)
 
 
 def _check_against_step(
-    tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
+    tool: ToolSpec, effect: ListedEffect, ledger: Ledger, step: RecordedStep, began: datetime
 ) -> _DiscrepancyDetail | None:
     """Compare a listed effect with its step, in a saga that is not running."""
+    saga = ledger.saga
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
     was_undone_since_listing = step.undo_ended is not None and step.undo_ended > began
-    if _is_residual(saga, step, tool) or was_undone_since_listing:
+    if _is_residual(ledger, step) or was_undone_since_listing:
         return None
     if step.compensation is CompensationStatus.DONE:
         return _DiscrepancyDetail(DiscrepancyKind.LATE_FAILURE, "its undo was reported done, but it is still in effect")
@@ -272,34 +285,27 @@ def _check_against_step(
 
 
 def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
-    """Return True if a step is missing or in doubt in a restored saga that an operator has accepted as committed."""
+    """Return True if a step is missing or in doubt in a saga that an operator has accepted as committed."""
     is_unknown = step is None or (step.outcome is CallOutcome.UNKNOWN and step.in_effect)
-    return saga.held and saga.state is SagaState.COMMITTED and is_unknown
+    has_decided = saga.held or (step is not None and bool(saga.decisions))
+    return has_decided and saga.state is SagaState.COMMITTED and is_unknown
 
 
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
-    """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
-    if step.outcome is not CallOutcome.DONE or step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
+    """Return True if the effect should exist: the step is done and not undone, and its saga keeps or holds it."""
+    if step.outcome is not CallOutcome.DONE or not step.in_effect:
         return False
-    # A kept saga that had a call in doubt reads ``kept`` only in its residuals workflow, once that call is resolved.
-    if saga.state in LASTING or saga.residuals is SagaState.KEPT:
-        return True
     # After a restore, the effects stay until an operator decides.
-    return saga.held and saga.state is SagaState.NEEDS_ATTENTION
+    is_held = saga.held and saga.state is SagaState.NEEDS_ATTENTION
+    return is_held or (step.is_settled and saga.final_state in LASTING)
 
 
-def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> bool:
+def _is_residual(ledger: Ledger, step: RecordedStep) -> bool:
     """Whether the saga itself reports the step as a residual. Its listed effect is then no disagreement."""
-    if saga.residuals is SagaState.COMPENSATING:
-        # The rollback is still under way.
-        return True
-    if saga.state in UNFINISHED or step.compensation is CompensationStatus.DONE:
-        # The saga was lost and needs a recovery, or it believes that the effect is gone.
+    if is_lost(ledger.segments):
         return False
-    if saga.residuals is SagaState.NEEDS_ATTENTION:
-        return True
-    # An irreversible effect remains after any rollback. Only ``compensated`` claims that there is none.
-    return tool.effect is EffectKind.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
+    is_under_way = ledger.saga.state is SagaState.COMPENSATING and not step.is_settled
+    return is_under_way or (step.in_effect and not step.is_settled)
 
 
 def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _DiscrepancyDetail | None:
@@ -317,19 +323,20 @@ def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _
 
 
 def _missing_effects(
-    saga: RecordedSaga, listing_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
+    ledger: Ledger, listing_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
 ) -> list[Discrepancy]:
     """The effects that a committed saga keeps and no provider lists. ``listed`` has each effect's tool and key."""
+    saga, record = ledger.saga, ledger.segments.record
     # Providers need not list older effects.
-    is_too_old = saga.closed is not None and saga.closed < began - RETENTION_AT_LEAST
-    if saga.running or is_too_old:
+    is_too_old = record is not None and record.decided < began - RETENTION_AT_LEAST
+    if ledger.segments.is_running or is_too_old:
         return []
 
     findings: list[Discrepancy] = []
     for step in saga.steps:
         if step.tool not in listing_tools or not _keeps(saga, step):
             continue
-        ended = step.ended or saga.closed
+        ended = step.ended or (record and record.decided)
         # A call that ended after the listing began may be missing from the list only for that reason.
         ended_before_listing = ended is not None and ended < began
         if ended_before_listing and (step.tool, step.call.step_key) not in listed:
@@ -373,50 +380,12 @@ def _finding(problem: _DiscrepancyDetail, tool: ToolSpec, effect: ListedEffect, 
 # Repair: act on what ``reconcile`` found, by recovery where it is enough, else by residuals for an operator.
 
 
-class RepairAction(Enum):
-    """How a finding is repaired: by recovery, as a residual for an operator to decide, or by hand at the provider."""
-
-    RECOVER = auto()
-    HOLD = auto()
-    BY_HAND = auto()
-
-
 class RepairReport(FrozenModel):
     """The ids of the sagas being recovered and of those with new residuals, and the keys left for manual repair."""
 
     recovered: tuple[str, ...]
     held: tuple[str, ...]
     by_hand: tuple[str, ...]
-
-
-def decide_repair(finding: Discrepancy, state: SagaState | None) -> RepairAction:
-    """Decide how to repair a finding.
-
-    An effect without a saga history is never undone automatically: once retention has ended, a valid effect looks the
-    same.
-
-    Args:
-        finding: What does not agree.
-        state: The state of the finding's saga; None if it has no history.
-    """
-    # The undo of a step finds only one effect, so it can't remove a duplicate.
-    can_be_undone = finding.kind in {DiscrepancyKind.ORPHAN, DiscrepancyKind.LATE_FAILURE}
-    if finding.saga_id is None or not can_be_undone:
-        return RepairAction.BY_HAND
-    return RepairAction.RECOVER if state in UNFINISHED else RepairAction.HOLD
-
-
-def residuals_of(saga_id: str, findings: Sequence[Discrepancy], saga: RecordedSaga | None) -> ResidualsInput:
-    """The findings of one saga as residuals. Once they are resolved, a committed saga is committed again."""
-    state = saga.state if saga else None
-    if state is None or state not in {*LASTING, SagaState.PARTLY_COMPENSATED}:
-        state = SagaState.COMPENSATED
-    return ResidualsInput(
-        saga_id=saga_id,
-        cause=RollbackCause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
-        steps=tuple(_reopened(finding, saga) for finding in findings),
-        final_state=state,
-    )
 
 
 async def repair(
@@ -431,46 +400,30 @@ async def repair(
         options: The options of the workflows that are started.
     """
     options = options or SagaOptions()
-    saga_ids = {finding.saga_id for finding in reconciliation.findings if finding.saga_id is not None}
-    sagas = await read_recorded_sagas(client, saga_ids)
-
     by_hand: list[str] = []
-    to_recover: set[str] = set()
-    to_hold: dict[str, list[Discrepancy]] = {}
+    by_saga: dict[SagaName, list[Discrepancy]] = {}
     for finding in reconciliation.findings:
-        saga_id = await _saga_id_for_repair(client, finding, sagas.get(finding.saga_id or ""))
-        saga = sagas.get(saga_id)
-        match decide_repair(finding, saga.state if saga else None):
-            case RepairAction.BY_HAND:
-                by_hand.append(finding.key)
-            case RepairAction.RECOVER:
-                to_recover.add(saga_id)
-            case RepairAction.HOLD:
-                to_hold.setdefault(saga_id, []).append(finding)
+        key = parse_call_key(finding.key)
+        # The undo of a step finds only one effect, so it can't remove a duplicate.
+        if key and finding.saga_id and finding.kind in {DiscrepancyKind.ORPHAN, DiscrepancyKind.LATE_FAILURE}:
+            by_saga.setdefault(SagaName(finding.saga_id, key.execution), []).append(finding)
+        else:
+            by_hand.append(finding.key)
 
-    recovered = [saga_id for saga_id in sorted(to_recover) if await recover(client, saga_id, options)]
-    for saga_id, findings in sorted(to_hold.items()):
-        saga = sagas.get(saga_id)
-        residuals = residuals_of(saga_id, findings, saga).model_copy(update={"options": options})
-        await reopen(client, residuals, task_queue=saga.task_queue if saga else task_queue)
-    return RepairReport(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
-
-
-async def _saga_id_for_repair(client: Client, finding: Discrepancy, saga: RecordedSaga | None) -> str:
-    """Return the saga id under which a finding is repaired.
-
-    If Temporal lacks the finding's execution, this is ``<saga>:<execution>``. Another saga may use the plain id, now or
-    later, as the next turn of a conversation does after a restore.
-    """
-    saga_id = finding.saga_id or ""
-    key = parse_call_key(finding.key)
-    if key is None:
-        return saga_id
-    if saga and any(step.call.execution == key.execution for step in saga.steps):
-        return saga_id
-    if key.execution == await read_execution(client, saga_id):
-        return saga_id
-    return f"{saga_id}:{key.execution}"
+    recovered: list[str] = []
+    held: list[str] = []
+    for name, findings in sorted(by_saga.items()):
+        ledger = await load(client, *name)
+        if ledger is not None and is_lost(ledger.segments):
+            if await recover_located(client, ledger.segments, options):
+                recovered.append(ledger.segments.id)
+            continue
+        # An effect without a saga is never undone automatically: after retention, a valid effect looks the same.
+        steps = [_reopened(finding, ledger and ledger.saga) for finding in findings]
+        cause = RollbackCause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}")
+        await reopen(client, name, steps, cause, task_queue=task_queue, options=options)
+        held.append(ledger.segments.id if ledger else str(name))
+    return RepairReport(recovered=tuple(recovered), held=tuple(held), by_hand=tuple(by_hand))
 
 
 def _reopened(finding: Discrepancy, saga: RecordedSaga | None) -> RecordedStep:
@@ -500,7 +453,7 @@ def _reopened(finding: Discrepancy, saga: RecordedSaga | None) -> RecordedStep:
         "check": None,
         "stray_attempt": False,
         # This gives the next undo a new key. Under the old key, the provider would report the failed undo as done.
-        "failed_undo": step.undo_ended if finding.kind is DiscrepancyKind.LATE_FAILURE else None,
+        "failed_undo": step.undo_ended or datetime.now(UTC) if finding.kind is DiscrepancyKind.LATE_FAILURE else None,
         "message": finding.detail,
     }
-    return step.model_copy(update=changes)
+    return step.reopened(**changes)

@@ -13,19 +13,21 @@ from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverse
 from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.client import WorkflowExecution as Listed
 
-from countermand.saga.execution.residuals_workflow import SLOW, SLOW_AFTER
-from countermand.saga.history.runs import closed_sagas_of, describe_workflow, read_closed
-from countermand.saga.history.steps import RecordedStep, failure_message
+from countermand.saga.history.extract import failure_message
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.runs import closed_sagas_of, describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather, quoted
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import ToolError, ToolMissing
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.ids import AUDIT, BATCH_TYPE, HELD, NOTIFY
+from countermand.saga.model.ids import AUDIT, BATCH_TYPE, HELD, NOTIFY, SETTLE_TYPE
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.serialization import UNRECORDED, load_recorded
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import EffectKind, FrozenModel, Text
-from countermand.saga.recovery.saga_reader import list_saga_ids, read_recorded_saga
+from countermand.saga.recovery.alerts import SLOW, SLOW_AFTER
+from countermand.saga.recovery.saga_reader import list_saga_ids
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""
@@ -44,12 +46,11 @@ WORKFLOW_TYPES = (
     BATCH_TYPE,
     "ChatSession",
     "GraphTurn",
-    "ResidualsWorkflow",
     RETRY_ACTIVITY,
     "RevocationCheck",
     "RevocationJob",
+    SETTLE_TYPE,
     "StoredData",
-    "UndoSaga",
 )
 """All of Countermand's workflow types. A full check examines these, and the user's own workflows that are sagas."""
 
@@ -253,9 +254,9 @@ async def read_backlog(client: Client) -> SagaBacklog:
         older = client.list_workflows(f"{query} AND ExecutionStatus = 'Running' AND StartTime < '{started_before}'")
         return len([execution async for execution in older if SLOW in execution.raw_info.memo.fields])
 
-    rolling_back = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
+    rolling_back = f"WorkflowType = '{SETTLE_TYPE}' AND SagaState = 'compensating'"
     return SagaBacklog(
-        needs_attention=await count_running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
+        needs_attention=await count_running(f"WorkflowType = '{SETTLE_TYPE}' AND SagaState = 'needs_attention'"),
         rolling_back=await count_running(rolling_back),
         slow_rollbacks=await count_slow(rolling_back),
         audit_appends=await count_running(f"WorkflowType = '{RETRY_ACTIVITY}' AND WorkflowId STARTS_WITH '{AUDIT}'"),
@@ -302,9 +303,7 @@ async def stranded_steps(
         revocable = await records.revocable_ids(task_queues)
 
     async def stranded_in(saga_id: str) -> list[StrandedStep]:
-        read = read_recorded_saga if saga_id in with_history else read_closed
-        saga = await read(client, saga_id)
-        return _stranded_among(saga.steps, saga_id, tools_of(client)) if saga else []
+        return _stranded_among(await all_steps(client, saga_id), saga_id, tools_of(client))
 
     by_saga = await bounded_gather(stranded_in, sorted(with_history | revocable))
     return list(chain.from_iterable(by_saga))

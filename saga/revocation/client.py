@@ -17,7 +17,9 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
+from countermand.saga.history.segments import read_state
 from countermand.saga.history.temporal_queries import if_found, read_start_input
+from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.model.access import UNSET_SCOPE, Ownership, Scope, TenantScope, UnsetScope, missing_scope
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
@@ -25,16 +27,9 @@ from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState, is_unresolved
 from countermand.saga.model.types import ANONYMOUS, Principal
-from countermand.saga.recovery.residuals_client import latest_report
-from countermand.saga.recovery.saga_reader import read_saga, read_state
-from countermand.saga.recovery.undo_saga import (
-    NotRevocable,
-    RevocationTrigger,
-    result_unless_stuck,
-    revocation,
-    revoke_as,
-    still_running,
-)
+from countermand.saga.recovery.following import latest_report
+from countermand.saga.recovery.revoking import NotRevocable, revocation, revoke_as, still_running, unless_stuck
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.revocation.job import (
     JobConfirmation,
     JobPhase,
@@ -244,7 +239,7 @@ async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
         task_queue=saga.task_queue,
         execution_timeout=_CHECK_TIMEOUT,
     )
-    preview = await result_unless_stuck(client, check, f"{saga.id} can't be checked, so nothing was undone")
+    preview = await unless_stuck(client, check.id, check.result(), f"{saga.id} can't be checked, so nothing was undone")
     if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
         steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
         raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))

@@ -7,7 +7,7 @@ process's memory grows with the selection::
     previewed    wait for a confirmation, for a day at most
     revoking     preview every saga again, and revoke it if it can  stores  <job>/report/1, 2, ...
 
-Each saga has its own revocation, ``UndoSaga``, which starts only once. So a job that is killed undoes nothing twice.
+Each saga's ledger has its revocation, which starts only once. So a job that is killed undoes nothing twice.
 """
 
 import asyncio
@@ -26,8 +26,9 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.activity_scheduling import despite_outage, was_not_taken
-from countermand.saga.history.runs import read_closed, read_execution
+from countermand.saga.history.segments import read_state
 from countermand.saga.history.temporal_queries import StoredData, count_workers, read_start_input
+from countermand.saga.ledger.handover import RevocationJobRef, RevocationTrigger
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
 from countermand.saga.model.changed_values import UndoPreview, short_digest
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
@@ -36,8 +37,8 @@ from countermand.saga.model.reports import ResidualStatus, SagaState
 from countermand.saga.model.types import FrozenModel, Text
 from countermand.saga.model.user_accounts import may_be_same_person
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, wait_until
-from countermand.saga.recovery.saga_reader import SagaDetail, read_saga, read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, RevocationJobRef, RevocationTrigger, revoke_as
+from countermand.saga.recovery.revoking import NotRevocable, revoke_as
+from countermand.saga.recovery.saga_reader import SagaDetail, read_saga
 from countermand.saga.revocation.preview import (
     ExpectedOutcome,
     PreviewOrError,
@@ -485,8 +486,7 @@ async def revoke_chosen(saga_id: str, execution: str, why: RevocationTrigger, re
     """Revoke a saga, or wait for the revocation that has begun."""
     async with heartbeats():
         try:
-            await _check_not_reused(saga_id, execution)
-            report = await revoke_as(activity.client(), saga_id, why, reason)
+            report = await revoke_as(activity.client(), saga_id, why, reason, execution=execution)
         except NotRevocable as error:
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
 
@@ -510,15 +510,3 @@ async def _waits_for_person(saga: SagaDetail) -> bool:
     """Whether a saga's undos wait for the lock of a saga that needs attention."""
     holders = [await read_state(activity.client(), wait.holder) for wait in saga.lock_waits]
     return SagaState.NEEDS_ATTENTION in holders
-
-
-async def _check_not_reused(saga_id: str, execution: str) -> None:
-    """A revocation undoes the newest saga of an id. Raises ``NotRevocable`` unless that is the one that was chosen."""
-    newest = await read_execution(activity.client(), saga_id)
-    if newest is None:
-        # Temporal no longer has the saga's history, but its record may remain.
-        record = await read_closed(activity.client(), saga_id)
-        if record:
-            newest = record.first_call.execution
-    if newest != execution:
-        raise NotRevocable(f"a later saga has the id {saga_id!r} too")

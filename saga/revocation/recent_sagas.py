@@ -18,6 +18,7 @@ from contextlib import suppress
 
 from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
 
+from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import APPLICATION_WORKFLOWS
 from countermand.saga.history.temporal_queries import (
@@ -34,8 +35,8 @@ from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import AUDIT, BATCH_QUEUE
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import EffectKind, JsonObject
+from countermand.saga.recovery.revoking import NotRevocable
 from countermand.saga.recovery.saga_reader import read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
 from countermand.saga.revocation.selection import Selection
 
 _CLOSE_WITH_THEIR_RECORDS = {*APPLICATION_WORKFLOWS, RETRY_ACTIVITY}

@@ -13,7 +13,7 @@ from temporalio.client import Client
 
 from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Scope, TenantScope, missing_scope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import references_in, short_digest
@@ -25,7 +25,7 @@ from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, Principal, Text
 from countermand.saga.records.search import SagaFilters, amount_of, contents_of, declared_id_fields, ids_in, net_amounts
-from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.recovery.revoking import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
 

@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, Field, field_serializer
 
 from countermand.saga.audit.entries import Salted
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, ReplacedCall, SagaReport

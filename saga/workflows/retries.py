@@ -21,12 +21,13 @@ from temporalio.exceptions import ApplicationError
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.runs import all_steps, describe_workflow, read_closed
-from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
-from countermand.saga.history.temporal_queries import SAGA_STATE, if_found
+from countermand.saga.history.extract import recorded_steps
+from countermand.saga.history.load import load as load_saga
+from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.ids import REVOKE, SAGA_RUN, execution_of
+from countermand.saga.model.ids import SAGA_RUN, execution_of
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import UNFINISHED, SagaReport, SagaState
 from countermand.saga.model.serialization import load
@@ -120,35 +121,25 @@ async def find_earlier_saga(saga_id: str, run_id: str) -> EarlierSaga | None:
             history = await if_found(client.get_workflow_handle(saga_id, run_id=run_id).fetch_history())
             if history is None:
                 return EarlierSaga(run_id=run_id, obstacle="may have committed, and its history is gone")
-            if steps := await recorded_steps(history.events, client.data_converter):
+            if await recorded_steps(history.events, client.data_converter):
                 # That attempt has checked those before it.
-                return await _left_by(client, history, run_id, steps)
+                return await _left_by(client, history, run_id)
             started = history.events[0].workflow_execution_started_event_attributes
             if started.attempt == 1:
                 return None
             run_id = started.continued_execution_run_id
 
 
-async def _left_by(
-    client: Client, history: WorkflowHistory, run_id: str, own_steps: list[RecordedStep]
-) -> EarlierSaga | None:
+async def _left_by(client: Client, history: WorkflowHistory, run_id: str) -> EarlierSaga | None:
     """Apply the table at the top of this module to the attempt with this history."""
-    saga_id = history.workflow_id
     execution = execution_of(history.events[0].workflow_execution_started_event_attributes.original_execution_run_id)
-    run = await client.get_workflow_handle(saga_id, run_id=run_id).describe()
-    revocation = await describe_workflow(client, f"{REVOKE}{saga_id}")
-    if revocation is not None and revocation.start_time > run.start_time:
+    ledger = await load_saga(client, history.workflow_id, execution, run_id=run_id)
+    if ledger is None:
+        return EarlierSaga(run_id=run_id, obstacle="may have committed, and its history is gone")
+    if ledger.saga.is_revoked:
         return EarlierSaga(run_id=run_id, obstacle="was revoked")
 
-    # The janitor rolls back an attempt that has timed out under the second id.
-    runs = [own_steps]
-    state = run.typed_search_attributes.get(SAGA_STATE)
-    for name in (saga_id, f"{saga_id}:{execution}"):
-        runs.append(await all_steps(client, name, execution))
-        if state != SagaState.COMMITTED and (record := await read_closed(client, name, execution)):
-            state = record.state
-    steps = merge_runs(runs)
-
+    state, steps = ledger.saga.state, [step.changed(is_settled=False) for step in ledger.saga.steps]
     if state == SagaState.COMPENSATED or all(SagaStep.of(step, served_tools()).leaves_no_effect for step in steps):
         return None
     if state == SagaState.COMMITTED:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Self
 
 from pydantic import Field
@@ -9,11 +10,14 @@ from temporalio.api.enums.v1 import EventType, TimeoutType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 
+from countermand.saga.execution.handing_over import FIND_LATER_SEGMENTS, LaterSegments
 from countermand.saga.execution.resets import steps_of_all_runs
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
-from countermand.saga.history.steps import RecordedStep, completion_in, decode, recorded_steps, scheduled_event_id
+from countermand.saga.history.extract import completion_in, decode, recorded_steps, scheduled_event_id
+from countermand.saga.history.release_0_6 import TYPES_OF_0_6, StoredHandover
 from countermand.saga.history.temporal_queries import SAGA_STATE
+from countermand.saga.ledger.handover import RevocationTrigger
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.locks.messages import LockResponse
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
@@ -27,13 +31,14 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.conflicts import NOT_UNDOABLE, Conflict
+from countermand.saga.model.default_timeouts import APPEND
+from countermand.saga.model.ids import SETTLE_TYPE
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, ProbeAnswer
 from countermand.saga.policy.daily_limits import reserve_limit
-from countermand.saga.recovery.undo_saga import RevocationTrigger, UndoSaga, UndoSagaInput
 from tests.protocol import executor
 from tests.protocol.state import Call, Ledger, Run, RunState, Step, Tool, Undo
 from tests.protocol.trace import NotAPath, Trace
@@ -86,9 +91,12 @@ async def check_history(events: Iterable[HistoryEvent], converter: DataConverter
         ToolMissing: This process has not loaded the tool of a step.
     """
     events = list(events)
-    if events[0].workflow_execution_started_event_attributes.workflow_type.name == ResidualsWorkflow.__name__:
-        # An operator decides about its steps, in any order.
-        return Checked(steps=0)
+    if handover := await _handover_of(events, converter):
+        if handover.why is None:
+            # An operator decides about its steps, in any order.
+            return Checked(steps=0)
+        events = list(takewhile(_is_of_first_round, events))
+    events = await _until_taken_over(events, converter)
     reader = await _Reader.of(events, converter, tools)
     for event in events:
         try:
@@ -96,6 +104,30 @@ async def check_history(events: Iterable[HistoryEvent], converter: DataConverter
         except NotAPath as error:
             return Checked(steps=len(reader.effects), event=event.event_id, message=str(error))
     return Checked(steps=len(reader.effects))
+
+
+async def _handover_of(events: Sequence[HistoryEvent], converter: DataConverter) -> StoredHandover | None:
+    started = events[0].workflow_execution_started_event_attributes
+    is_segment = started.workflow_type.name in {SETTLE_TYPE, *TYPES_OF_0_6}
+    return await decode(converter, started.input, StoredHandover) if is_segment else None
+
+
+async def _until_taken_over(events: list[HistoryEvent], converter: DataConverter) -> list[HistoryEvent]:
+    """A reset run that finds a later segment only repeats that segment's report."""
+    types = {event.event_id: event.activity_task_scheduled_event_attributes.activity_type.name for event in events}
+    for index, event in enumerate(events):
+        completed = event.activity_task_completed_event_attributes
+        is_answer = types.get(completed.scheduled_event_id) == FIND_LATER_SEGMENTS
+        if is_answer and (await decode(converter, completed.result, LaterSegments)).report:
+            return events[:index]
+    return events
+
+
+def _is_of_first_round(event: HistoryEvent) -> bool:
+    """The first round ends with a seal, which is only a marker if the worker has no audit log."""
+    is_seal = event.activity_task_scheduled_event_attributes.activity_type.name == APPEND
+    details = event.marker_recorded_event_attributes.details
+    return not is_seal and not any(b"unaudited" in one.data for each in details.values() for one in each.payloads)
 
 
 class _Reader:
@@ -132,8 +164,7 @@ class _Reader:
     async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter, tools: Toolset) -> Self:
         """The reader of a history, which knows its steps in advance."""
         started = events[0].workflow_execution_started_event_attributes
-        is_undo = started.workflow_type.name == UndoSaga.__name__
-        undo = await decode(converter, started.input, UndoSagaInput) if is_undo else None
+        undo = await _handover_of(events, converter)
         taken_over: Sequence[RecordedStep] = undo.steps if undo else ()
         earlier = await _steps_of_earlier_runs(events, converter)
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]

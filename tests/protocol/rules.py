@@ -25,7 +25,7 @@ class Rule(Enum):
     SECOND_CHECK = "Without tombstones, an undo is repeated once no attempt can run", "saga.execution.undo:recheck_undo"
     VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.undo_verification:verified_undo"
     TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:AttemptSupervisor.limited"
-    STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:_stop"
+    STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:stop_steps"
     REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_in_reverse"
     STRICT_ORDER = "Earlier undos wait for one that fails", "saga.execution.undo:waiting_undos"
     UNDO_KEY = "All attempts at an undo have one idempotency key", "saga.execution.step:SagaStep.undo_key"
@@ -33,16 +33,16 @@ class Rule(Enum):
     UNINTERRUPTED = "No cancel interrupts a rollback", "saga.model.workflow_helpers:uninterrupted"
     PIVOT = "After an irreversible step, nothing is undone", "saga.execution.rollback:roll_back"
     SIBLINGS = "An irreversible step waits for concurrent steps", "saga.execution.step_runner:StepRunner._siblings_done"
-    RESIDUALS = "A workflow holds residuals until they are decided", "saga.execution.rollback:hold_residuals"
+    RESIDUALS = "A workflow holds residuals until they are decided", "saga.execution.handing_over:hand_over"
     JANITOR = "A lost saga is recovered from its history", "saga.recovery.janitor:sweep"
-    ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.terminated_saga:decide_recovery"
+    ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.terminated_saga:needs_recovery"
     RESET_UNDOS = "A reset run looks for undos that began earlier", "saga.execution.resets:reset_conflict"
     RESET_CALLS = "A reset run looks for calls that it does not repeat", "saga.execution.resets:orphaned_steps"
     RESET_RECALLS = "A reset run makes no call, and takes the recorded outcome", "saga.execution.resets:recall_call"
     RESET_KEEPS = "A reset run undoes nothing of a committed saga", "saga.execution.reset_guards:undone_before_reset"
     SAME_RUN = (
         "A recovery undoes nothing if the saga was reset since",
-        "saga.recovery.undo_saga:UndoSaga.run",
+        "saga.recovery.settle:SettleSaga._check_saga_was_not_reset",
     )
 
     def __init__(self, text: str, function: str) -> None:

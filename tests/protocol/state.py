@@ -107,8 +107,8 @@ class State(NamedTuple):
         faults: How many more faults and interventions may happen.
         saga: The newest run of the saga's workflow, in its worker's memory.
         history: The same run as Temporal has recorded it. It differs only if a call is sent before it is recorded.
-        recovery: The newest run of ``recover/<saga id>``.
-        revocation: The newest run of ``revoke/<saga id>``.
+        recovery: The newest segment that recovers the saga.
+        revocation: The newest segment that revokes it.
         earlier: What the runs before these did.
         stalled: The ledger that a slow janitor has read, and is about to start a recovery with.
         effects: What the provider did, by step.

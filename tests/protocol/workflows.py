@@ -158,7 +158,7 @@ def _answer_call(state: State, role: Role, run: Run, no: int, rules: Rules) -> S
 
 
 def needs_recovery(state: State) -> bool:
-    """Whether the saga's workflow is lost, and no recovery has undone it since: ``decide_recovery``."""
+    """Whether the saga's workflow is lost, and no recovery has undone it since: ``needs_recovery``."""
     recovered = state.recovery.state not in {"", "lost"} and not state.recovery.reset
     return state.saga.state == "lost" and not recovered and state.recovery.state not in RUNNING
 

@@ -292,7 +292,7 @@ ALL = {
         f"{_MATRIX}[terminate]",
         (
             Change("tests/system/crash/matrix.py", "BOUND_S = 90.0", "BOUND_S = 15.0"),
-            Change("saga/recovery/janitor.py", "if await recover(", "if False and await recover("),
+            Change("saga/recovery/janitor.py", "and await recover_located(", "and False and await recover_located("),
         ),
         "I10: no end within",
     ),

@@ -13,8 +13,11 @@ from typing import Any
 from pydantic import Field
 from temporalio import activity
 
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import all_steps
 from countermand.saga.history.restore_markers import AFTER_BACKUP
-from countermand.saga.history.runs import all_steps, read_closed
+from countermand.saga.history.runs import read_closed
+from countermand.saga.history.segments import read_state
 from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
@@ -24,8 +27,9 @@ from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, P
 from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
-from countermand.saga.recovery.saga_reader import read_saga, read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, tools_for
+from countermand.saga.recovery.revoking import NotRevocable, revocable, revocation
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.send import after_first_round
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 
@@ -58,12 +62,10 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> ProbeR
     """Probe ``revoke_transaction``: look for a revocation that this very step has started."""
     saga_id = await _find_saga(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
-    if existing is None or existing.by != call.step_id:
+    if saga_id is None or existing is None or existing.by != call.step_id:
         return ProbeResult(ProbeAnswer.NOT_LANDED)
-    if existing.report is None:
-        # The revocation is still running.
-        return ProbeResult(ProbeAnswer.UNKNOWN)
-    return ProbeResult(ProbeAnswer.LANDED, _revoked(existing.report))
+    report = await after_first_round(activity.client(), saga_id)
+    return ProbeResult(ProbeAnswer.LANDED, _revoked(report)) if report else ProbeResult(ProbeAnswer.UNKNOWN)
 
 
 async def _revoke(call: StepContext, args: RevokeTransaction) -> RevokeTransactionResult:

@@ -45,7 +45,6 @@ from countermand.cache.values import ContextRef
 from countermand.saga.audit.entries import AuditEntry, DecisionEntry, MessageEntry, digest
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.residuals_workflow import REOPEN_SESSION
 from countermand.saga.history.restore_markers import STOPPED
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import if_found, read_start_input
@@ -54,6 +53,7 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.model_usage import measure_usage
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import Principal
+from countermand.saga.recovery.alerts import REOPEN_SESSION
 from countermand.saga.workflows.messages import ModelDecision
 from countermand.saga.workflows.model_calls import usage_by_model
 

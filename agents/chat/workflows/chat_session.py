@@ -40,7 +40,6 @@ from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import TURN_DECIDED
 from countermand.agents.chat.workflows.run_io import LONGEST_RUN, RunFailure
 from countermand.cache.values import ContextRef, FactConflict, PutFactRequest, SessionFact, SessionFacts
-from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.backoff import Backoff
@@ -50,6 +49,7 @@ from countermand.saga.model.serialization import violation
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.workflow_helpers import cancel_workflow, uninterrupted, wait_until
+from countermand.saga.recovery.alerts import SETTLED
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000

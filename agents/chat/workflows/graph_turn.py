@@ -51,10 +51,9 @@ from countermand.agents.chat.workflows.run_io import (
     StaticBreakpoint,
 )
 from countermand.saga.execution.resets import first_reached_after_reset
-from countermand.saga.execution.residuals_workflow import tell_session
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.history.steps import amounts_by_step
 from countermand.saga.history.temporal_queries import initial_state
+from countermand.saga.ledger.steps import amounts_by_step
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed, TemporalUnreachable
@@ -71,6 +70,7 @@ from countermand.saga.model.workflow_helpers import (
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import CallOrigin, ValidatedCall
 from countermand.saga.policy.limits import SessionPolicyState
+from countermand.saga.recovery.alerts import tell_session
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
     RISK,

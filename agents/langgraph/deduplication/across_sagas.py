@@ -24,9 +24,10 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.client.engine import ClientEngine
 from countermand.saga.client.loop_bridge import CallerCancelled, WaitingCaller
 from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.runs import read_closed
-from countermand.saga.history.steps import RecordedStep
 from countermand.saga.idempotency.requests import IdempotentRequest, start_once
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import IdempotencyError, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.ids import REQUEST, RUN
 from countermand.saga.model.reports import (
@@ -44,9 +45,8 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
-from countermand.saga.recovery.residuals_client import awaits_decision
+from countermand.saga.recovery.following import awaits_decision
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.workflows.messages import ApplicationSagaInput, SagaReply, TransactionResult
 from countermand.tools import name_index
 

@@ -41,8 +41,9 @@ from countermand.agents.langgraph.transaction.message_forms import in_form_of, i
 from countermand.agents.langgraph.transaction.rollback_notices import notice_messages, texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import WaitingCaller
-from countermand.saga.history.runs import all_steps
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import all_steps
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
@@ -57,8 +58,8 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.types import ANONYMOUS, EffectKind, Principal
 from countermand.saga.policy.limits import SessionPolicyState, StepExpense
+from countermand.saga.recovery.revoking import revocable
 from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import revocable, tools_for
 from countermand.saga.revocation.client import revoke
 from countermand.tools.registry import HOW_TO_REGISTER
 

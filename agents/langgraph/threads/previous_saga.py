@@ -51,10 +51,10 @@ from countermand.saga.model.reports import (
     keeps_calls,
     undid_nothing,
 )
+from countermand.saga.recovery.following import awaits_decision
 from countermand.saga.recovery.namespace import retention
-from countermand.saga.recovery.residuals_client import awaits_decision, latest_report
+from countermand.saga.recovery.revoking import revoked_among
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.workflows.messages import ResumeState, TransactionResult
 from countermand.tools.adapters.saga_tool import error_in
 
@@ -126,8 +126,7 @@ async def catch_up(transaction: Transaction, saga_ref: CheckpointSagaRef) -> tup
     just_committed = [report.id for report in news.values() if report.steps and report.state in LASTING]
     committed = [*saga_ref.committed, *just_committed][-REMEMBERED:]
     if committed:
-        for listed in await revoked_among(client, committed):
-            revoked = await latest_report(client, listed) if is_unresolved(listed) else listed
+        for revoked in await revoked_among(client, committed):
             news[revoked.id] = revoked
             if is_unresolved(revoked):
                 unresolved.append(revoked.id)

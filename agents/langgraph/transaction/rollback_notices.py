@@ -18,8 +18,9 @@ from countermand.agents.langgraph.deduplication.across_sagas import first_part_o
 from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
-from countermand.saga.history.runs import all_steps
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import all_steps
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import parse_key
@@ -28,7 +29,6 @@ from countermand.saga.model.reports import LASTING, SagaReport, SagaState, keeps
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
-from countermand.saga.recovery.undo_saga import tools_for
 
 if TYPE_CHECKING:
     from countermand.agents.langgraph.transaction.transaction import Transaction

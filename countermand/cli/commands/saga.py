@@ -36,13 +36,13 @@ from countermand.cli.terminal.console import (
     with_hint,
 )
 from countermand.runtime.client import load_approver, options_of
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.history.runs import all_steps
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import all_steps
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.exception_formatting import as_one_line, counted
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import CauseKind, CompensationStatus, Residual, SagaState
@@ -61,10 +61,9 @@ from countermand.saga.recovery.completion_delivery import complete as complete_s
 from countermand.saga.recovery.janitor import SweepInput, janitor_health, sweep
 from countermand.saga.recovery.reconcile import ReconciliationReport, RepairReport, repair
 from countermand.saga.recovery.reconcile import reconcile as compare
-from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import SagaDetail, list_sagas, read_saga
+from countermand.saga.recovery.send import after_first_round, decide
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stuck_workflows
-from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
 from countermand.saga.workflows.model_calls import usage_in
 from countermand.settings import Settings
 
@@ -101,8 +100,7 @@ async def recover(
 async def _sweep_once(client: Client, saga_id: str | None, *, as_json: bool) -> int:
     """Run the janitor's sweep, wait for the recoveries that it starts, and show how they ended."""
     done = await sweep(client, SweepInput(saga_id=saga_id, options=SagaOptions()))
-    recoveries = [client.get_workflow_handle_for(UndoSaga.run, RECOVER + lost) for lost in done.recovered]
-    reports = [await recovery.result() for recovery in recoveries]
+    reports = [report for lost in done.recovered if (report := await after_first_round(client, lost))]
 
     if as_json:
         swept: JsonObject = done.model_dump(mode="json")

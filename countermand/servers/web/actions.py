@@ -16,12 +16,12 @@ from countermand.agents.chat.client import (
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest, parse_turn_id
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.history.load import read_report
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.residuals_client import decide
-from countermand.saga.recovery.saga_reader import read_report
+from countermand.saga.recovery.send import decide
 from countermand.servers.access.users import GRANTS, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import BatchRefInput, Name, OwnedResourceInput, SagaRefInput, WorkflowId, key_of

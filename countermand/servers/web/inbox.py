@@ -3,18 +3,20 @@
 from datetime import datetime, timedelta
 
 from pydantic import JsonValue
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecution
 
 from countermand.agents.chat.client import read_newest_request
+from countermand.saga.history.load import read_residuals
 from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
+from countermand.saga.history.segments import name_of
 from countermand.saga.history.temporal_queries import bounded_gather, owner_query
+from countermand.saga.ledger.decisions import ResidualsReport
 from countermand.saga.model.access import Scope
-from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.ids import SETTLE_TYPE, saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.janitor import janitor_health
-from countermand.saga.recovery.saga_reader import read_residuals
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.sessions import read_turn_view
@@ -56,20 +58,27 @@ async def approvals(client: Client, scope: Scope, topic: TopicState) -> None:
 
 async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
-    query = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
-    names = [execution.id async for execution in client.list_workflows(query, limit=MAX_LISTED)]
+    query = f"{owner_query(scope)} AND WorkflowType = '{SETTLE_TYPE}' AND ExecutionStatus = 'Running'"
+    runs = [run async for run in client.list_workflows(query, limit=MAX_LISTED)]
     # All are asked at once, since a workflow without a worker takes the whole timeout, and would delay the others.
-    reports = await bounded_gather(
-        lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
-    )
+    reports = await bounded_gather(lambda run: _residuals_of(client, run), runs, limit=MAX_LISTED)
 
-    saga_ids = [saga_id_of(name) for name in names]
+    saga_ids = [saga_id_of(run.id) for run in runs]
     items = await records_of(client).list_items_of(client, scope, saga_ids)
     # An id may have been used several times. The items are listed newest first, so in reverse the newest one is kept.
     orders = {item.id: item.model_dump(mode="json", include={"summary", "user", "money"}) for item in reversed(items)}
     topic.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
     # A report is None if no worker responded in time.
     topic.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
+
+
+async def _residuals_of(client: Client, segment: WorkflowExecution) -> ResidualsReport | None:
+    """A segment's report, under the name by which a decision finds its saga now."""
+    report = await read_residuals(client, segment, within=_QUERY_TIMEOUT)
+    if report is None:
+        return None
+    saga = report.saga.model_copy(update={"id": await name_of(client, segment.id)})
+    return report.model_copy(update={"saga": saga})
 
 
 async def conversations(client: Client, scope: Scope, topic: TopicState) -> None:

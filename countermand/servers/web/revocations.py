@@ -12,7 +12,7 @@ from starlette.responses import Response, StreamingResponse
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import JOB
 from countermand.saga.model.types import FrozenModel
-from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.recovery.revoking import NotRevocable
 from countermand.saga.revocation import client as jobs
 from countermand.saga.revocation.csv_export import csv_lines
 from countermand.saga.revocation.job import JobConfirmation, RevocationJobStatus

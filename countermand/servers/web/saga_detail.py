@@ -16,15 +16,18 @@ from temporalio.client import Client
 
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.graph_turn import FIRST_RUN, GraphTurn
+from countermand.saga.history.extract import decode, recorded_steps
+from countermand.saga.history.load import read_report
 from countermand.saga.history.runs import read_closed, why_gone
-from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
+from countermand.saga.history.segments import locate
 from countermand.saga.history.temporal_queries import follow_history, if_found
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.records.search import contents_of
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga, workflows_of
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import (
     SagaView,
@@ -57,7 +60,8 @@ async def follow_saga(client: Client, saga_id: str, *, forever: bool = False) ->
     """
     seen = None
     while True:
-        runs = await workflows_of(client, saga_id)
+        segments = await locate(client, saga_id)
+        runs = segments.runs if segments else []
         if any(run.id == saga_id and run.close_time is None for run in runs):
             async for events in follow_history(client, saga_id):
                 yield await _own_view(client, saga_id, events)
@@ -74,7 +78,7 @@ async def follow_saga(client: Client, saga_id: str, *, forever: bool = False) ->
 
 
 async def read_view(client: Client, saga_id: str) -> SagaView:
-    """Build a saga's view from all its workflows: its own, its recovery, its revocation and its residuals.
+    """Build a saga's view from all segments of its ledger.
 
     Raises:
         SagaNotFound: No saga has this id.
@@ -85,7 +89,7 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         own = await _own_view(client, saga_id, history.events)
     else:
         own = await _recorded_view(client, saga_id)
-    if own.ending and len(await workflows_of(client, saga_id)) == 1:
+    if own.ending and (segments := await locate(client, saga_id)) and not segments.later:
         # A turn's result has its saga's report, so no worker is needed.
         return own
 

@@ -20,14 +20,14 @@ from countermand.agents.chat.store import TEXT, conversations_of
 from countermand.agents.chat.workflows.chat_session import SHOWN_TURNS
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import NAME, FeedEvent
-from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import follow_history, if_found
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.recovery.alerts import SETTLED
+from countermand.saga.recovery.revoking import revocation
 from countermand.saga.recovery.saga_reader import SagaNotFound
 from countermand.servers.access.users import MESSAGE_COST, AuthenticatedUser, Permission
 from countermand.servers.web.live_topics import TopicState
@@ -136,7 +136,7 @@ class SessionTopicProducer:
     async def _follow_revocations(self) -> None:
         """Find the sagas that a turn such as "cancel my order" has revoked. They don't tell their own session."""
         for saga_id, follower in self._followers.items():
-            if follower.done() and await describe_workflow(self.client, f"{REVOKE}{saga_id}"):
+            if follower.done() and await revocation(self.client, saga_id):
                 self._restart_follower(saga_id)
 
     def _restart_follower(self, saga_id: str) -> None:

@@ -15,9 +15,10 @@ from countermand.agents.chat.session_state import parse_turn_id, turn_id_of
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.run_io import INTERRUPT
 from countermand.agents.messages import WithdrawnTurns
+from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.owners import ownership_of_session
-from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.exception_formatting import without_json
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.model_usage import ModelUsage

@@ -13,7 +13,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedToolCall,
     for_recording,
 )
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line

@@ -20,7 +20,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedRun,
     for_recording,
 )
-from countermand.saga.history.steps import decode, failure_message, scheduled_event_id
+from countermand.saga.history.extract import decode, failure_message, scheduled_event_id
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.activity_inputs import CONFLICT, REFUSED
 from countermand.saga.model.errors import CountermandError

@@ -12,12 +12,13 @@ from temporalio.client import Client
 
 from countermand import Call, Countermand, SagaRolledBack, compensable
 from countermand.operations import revoke
+from countermand.saga.recovery.revoking import revoked_among
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptedModel, until
 from countermand.testing.servers import DEADLINE
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk, chain
+from tests.support.sagas.segments import rolled_back
 
 LENT: list[str] = []
 
@@ -142,12 +143,12 @@ async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
             lend_title("Dune")
             await temporal_local.get_workflow_handle(saga.id).terminate()
 
-    with pytest.raises(SagaRolledBack) as rolled_back:
+    with pytest.raises(SagaRolledBack) as raised:
         await run()
-    saga_id = rolled_back.value.report.id
+    saga_id = raised.value.report.id
 
     assert await recover(temporal_local, saga_id)
-    await temporal_local.get_workflow_handle(f"recover/{saga_id}").result()
+    await rolled_back(temporal_local, saga_id)
 
     assert (sagas.report(saga_id).state, LENT) == ("compensated", [])
 

@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -31,8 +32,10 @@ from countermand.cache.values import SessionContext
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
+from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
 from countermand.saga.records.store import SagaRecordStore, prepare
@@ -111,6 +114,10 @@ class Stores:
         run = recorded.runs[0].model_copy(update={"history": history.to_json_dict()})
         recorded.model_copy(update={"runs": (run,)}).save(self.folder / "history.json")
         events = load_histories(self.folder / "history.json").runs[0].as_history().events
+        # The saga's seal would have the original result.
+        events = takewhile(
+            lambda each: each.activity_task_scheduled_event_attributes.activity_type.name != APPEND, events
+        )
         return (await recorded_steps(events, self.client.data_converter))[0].result
 
     async def record(self, value: JsonObject) -> object:

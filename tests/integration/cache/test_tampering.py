@@ -35,7 +35,7 @@ from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, Principal, StepContext

@@ -10,7 +10,6 @@ from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.client import revoke
 from countermand.testing import servers
 from countermand.testing.servers import until
@@ -20,6 +19,7 @@ from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
+from tests.support.sagas.segments import rolled_back
 
 QUEUE = "golden"
 ORDER = "A small environment in eu-west for ada@example.com at ada.example.dev, please"
@@ -118,7 +118,7 @@ async def recovered(recorder: Recorder, saga_id: str) -> None:
         return bool((await sweep(recorder.client, SweepInput(saga_id=saga_id))).recovered)
 
     await until(found)
-    await recorder.client.get_workflow_handle_for(UndoSaga.run, f"recover/{saga_id}").result()
+    await rolled_back(recorder.client, saga_id)
 
 
 ENDINGS: dict[str, Callable[[Recorder, str], Awaitable[None]]] = {

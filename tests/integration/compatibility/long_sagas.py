@@ -34,6 +34,7 @@ from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
+from tests.support.sagas.segments import segment_ended
 
 HOUR = timedelta(hours=1)
 STAFF = TenantScope()
@@ -111,7 +112,7 @@ async def pending(sagas: Countermand, name: str) -> list[str]:
     BOOKS[name].transfer = "paid"
     await complete(client, StepCompletion(key=call.key, status="changed"))
     await complete(client, StepCompletion(key=(await running).pending[0].key, status="done"))
-    await client.get_workflow_handle(f"residuals/{name}").result()
+    await segment_ended(client, name)
     return [name, *await _ids_of(client, "RetryActivity")]
 
 

@@ -35,7 +35,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
-from countermand.saga.history.steps import failure_message
+from countermand.saga.history.extract import failure_message
 from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.ids import AUDIT
 from countermand.saga.recovery.saga_reader import read_saga

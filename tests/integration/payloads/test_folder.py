@@ -15,7 +15,6 @@ from countermand import SagaReport, SagaState
 from countermand.payloads.converter import PayloadMissing, storage_in
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
@@ -24,6 +23,7 @@ from countermand.testing.servers import until
 from tests.support.histories.files import export_histories
 from tests.support.keys import is_of_saga, parsed
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
+from tests.support.sagas.segments import rolled_back
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
@@ -70,7 +70,7 @@ async def test_a_saga_with_huge_results_is_revoked_and_recovered(client: Client,
     await until(done)
     await handle.terminate("an operator")
     await recover(client, "lost")
-    recovered = await client.get_workflow_handle(f"{RECOVER}lost", result_type=SagaReport).result()
+    recovered = await rolled_back(client, "lost")
 
     assert committed.state is SagaState.COMMITTED
     assert (revoked.state, recovered.state) == (SagaState.COMPENSATED, SagaState.COMPENSATED)

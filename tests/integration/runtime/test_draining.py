@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Call, Countermand, SagaReport, TenantScope, compensable
+from countermand import Call, Countermand, TenantScope, compensable
 from countermand.application.engine import WorkerOptions
-from countermand.saga.model.ids import REVOKE
 from countermand.testing import until
 from tests.support.own_graphs import Scripted
+from tests.support.sagas.segments import rolled_back
 
 pytestmark = pytest.mark.real_temporal
 
@@ -91,7 +91,7 @@ async def test_an_undo_is_not_cut_off_and_repeated(sagas: Countermand) -> None:
         revoking.cancel()
         async with new:
             await bank.outlast_exit_of(old)
-            report = await client.get_workflow_handle(REVOKE + saga.id, result_type=SagaReport).result()
+            report = await rolled_back(client, saga.id)
 
     assert (report.state, bank.requests) == ("compensated", ["charge", "refund"])
 

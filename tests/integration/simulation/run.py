@@ -16,11 +16,11 @@ from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
 from countermand import SagaReport
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.default_timeouts import LANDS_WITHIN
-from countermand.saga.model.ids import RESIDUALS
+from countermand.saga.model.ids import SagaName, SegmentId, execution_of
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, RETRANSMISSION_TIME, SagaOptions
+from countermand.saga.recovery.settle import SettleSaga
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.faults import TRANSIENT, Faults
 from tests.integration.simulation.plans import random_plan
@@ -146,9 +146,9 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     try:
         await asyncio.sleep(ENDS_WITHIN)
         report = returned_report(saga)
-        if cluster.find(f"{RESIDUALS}{_SAGA}"):
-            residuals = cluster.client.get_workflow_handle(f"{RESIDUALS}{_SAGA}")
-            report = (await residuals.query(ResidualsWorkflow.report)).saga
+        segment = str(SegmentId(SagaName(_SAGA, execution_of(saga.id)), 1))
+        if cluster.find(segment):
+            report = (await cluster.client.get_workflow_handle(segment).query(SettleSaga.report)).saga
     finally:
         cluster.stop()
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"

@@ -20,16 +20,16 @@ from temporalio.common import MetricMeter, Priority, TypedSearchAttributes
 from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.retry_activity import RetryActivity
+from countermand.saga.recovery.settle import SettleSaga
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from tests.integration.simulation.attempts import CONVERTER
 from tests.support.plans import PlannedSaga
 from tests.support.temporal.history import Turn
 from tests.support.temporal.workflow_run import WorkflowRun
 
-_WORKFLOWS = {each.__name__: each for each in (ApplicationSaga, PlannedSaga, ResidualsWorkflow, RetryActivity)}
+_WORKFLOWS = {each.__name__: each for each in (ApplicationSaga, PlannedSaga, SettleSaga, RetryActivity)}
 
 
 class CachedWorkflow:

@@ -28,6 +28,7 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
+from countermand.saga.history.release_0_6 import TYPES_OF_0_6
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.telemetry.runtimes import silent_runtime
@@ -189,7 +190,9 @@ async def find_divergences(
     for run in histories.runs:
         # Only for its error: a missing tool would otherwise be reported as a divergence.
         await run.steps(tools)
-    divergences = [await _first_divergence(run, tools, workflows) for run in histories.runs]
+    # No worker runs the workflows in which 0.6 has continued a saga. The frozen databases test that they are read.
+    runs = [run for run in histories.runs if run.workflow_type not in TYPES_OF_0_6]
+    divergences = [await _first_divergence(run, tools, workflows) for run in runs]
     return [divergence for divergence in divergences if divergence is not None]
 
 
@@ -247,11 +250,15 @@ def _divergence(run: Run, command: Command, difference: str, field: str | None =
 
 # Differences between two JSON values.
 
+_ADDED = {"ended", "must_show", "principal", "reason", "started"}
+_REMOVED = {"has_rolled_back_steps", "left"}
+"""The fields of records, undos and handovers that have changed since 0.6. None is a key, or reaches a provider."""
+
 
 def _differences(old: JsonValue, new: JsonValue, path: str = "") -> Iterator[tuple[str, JsonValue, JsonValue]]:
     """Yield the path and both values of each difference."""
     if isinstance(old, dict) and isinstance(new, dict):
-        for name in sorted({*old, *new}):
+        for name in sorted({*old, *new} - _REMOVED - {name for name in _ADDED if old.get(name) is None}):
             yield from _differences(old.get(name), new.get(name), f"{path}.{name}" if path else name)
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, (before, after) in enumerate(zip(old, new, strict=True)):

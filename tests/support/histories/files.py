@@ -10,10 +10,11 @@ from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
+from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.runs import describe_workflow
-from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.segments import locate
 from countermand.saga.history.temporal_queries import quoted
-from countermand.saga.model.ids import workflow_ids_of
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JSON_OBJECT, FrozenModel, JsonObject
 from countermand.saga.recovery.saga_reader import SagaNotFound
@@ -49,7 +50,7 @@ class Run(FrozenModel):
 
 
 class SagaHistories(FrozenModel):
-    """A saga: the runs of its workflow, then those of its recovery, its revocation and its residuals workflow."""
+    """A saga: the runs of its workflow, then those of its later segments."""
 
     format: Literal[1] = FORMAT
     saga_id: str
@@ -67,7 +68,8 @@ async def export_histories(client: Client, saga_id: str) -> SagaHistories:
         SagaNotFound: No workflow has this id, or its retention has passed.
     """
     runs: list[Run] = []
-    for name in workflow_ids_of(saga_id):
+    segments = await locate(client, saga_id)
+    for name in [run.id for run in segments.runs] if segments else []:
         newest = await describe_workflow(client, name)
         if newest is None:
             continue

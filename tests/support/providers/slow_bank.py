@@ -19,8 +19,8 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.saga.history.load import read_report
 from countermand.saga.model.reports import PendingStep
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing.servers import until
 
 

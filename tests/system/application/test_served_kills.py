@@ -18,8 +18,8 @@ from temporalio.client import Client
 from countermand import Countermand, Settings
 from countermand.agents import TurnResult
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.saga.history.load import read_report
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing import until
 from tests.support.own_graphs import settings_for
 from tests.system.application import batch_app, held_app

@@ -10,7 +10,7 @@ from temporalio.client import Client
 
 from countermand import SagaState
 from countermand.runtime.worker import build_worker
-from countermand.saga.history.runs import all_steps
+from countermand.saga.history.load import all_steps
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.servers import until

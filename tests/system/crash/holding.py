@@ -14,7 +14,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.graph_state import describe_graph
 from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.saga.model.ids import RECOVER
+from countermand.saga.history.segments import locate
 from countermand.saga.workflows.user_workflow import STATUS
 from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
@@ -60,11 +60,12 @@ class Held:
     fault: Fault | None = None
     late: float = 0.0
     disrupted_at: float = 0.0
+    recovery_id: str = ""
 
     @property
     def workflow_id(self) -> str:
         """The workflow that is held."""
-        return f"{RECOVER}{self.saga_id}" if self.case.phase is Phase.RECOVERY else self.saga_id
+        return self.recovery_id or self.saga_id
 
 
 async def begin(testbed: CrashTestbed, held: Held) -> None:
@@ -105,6 +106,9 @@ async def wait_held(testbed: CrashTestbed, batch: list[Held]) -> None:
         return
     for held in batch:
         held.fault = await _hold(testbed, held)
+        segments = await locate(testbed.client, held.saga_id)
+        assert segments is not None
+        held.recovery_id = str(segments.next_id)
         await testbed.client.get_workflow_handle(held.saga_id).terminate("crash test: to be recovered")
     await _all_fired(testbed, batch, within=_RECOVER_S if len(batch) > 1 else DEADLINE)
 

@@ -1,9 +1,11 @@
 """Check by the providers' ledger that a disrupted order ended as the invariants require."""
 
-from temporalio.client import WorkflowExecutionStatus
+from contextlib import suppress
 
-from countermand.saga.history.temporal_queries import SAGA_STATE
-from countermand.saga.model.ids import RECOVER, RESIDUALS
+from temporalio.client import WorkflowExecutionStatus
+from temporalio.service import RPCError
+
+from countermand.saga.history.segments import locate
 from countermand.saga.model.reports import SagaState
 from countermand.saga.recovery.saga_reader import read_saga
 from order_desk.toolset import DEMO
@@ -19,17 +21,23 @@ _FINAL = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
 
 
 async def end_state(testbed: CrashTestbed, saga_id: str) -> SagaState | None:
-    """The final state of a saga, reached by its workflow, its recovery or its residuals; None while it is running."""
-    for name in (saga_id, f"{RECOVER}{saga_id}", f"{RESIDUALS}{saga_id}"):
-        now = await described(testbed, name)
-        if now is None:
-            continue
-        if now.status is WorkflowExecutionStatus.RUNNING:
-            return None
-        state = now.typed_search_attributes.get(SAGA_STATE)
-        if state in _FINAL:
-            return SagaState(state)
+    """The final state of a saga; None while it is running."""
+    with suppress(RPCError):
+        segments = await locate(testbed.client, saga_id)
+        if segments and segments.state in _FINAL and not segments.is_running:
+            has_ended = not segments.is_settling or segments.state is SagaState.NEEDS_ATTENTION
+            return segments.state if has_ended else None
     return None
+
+
+async def _has_waited(testbed: CrashTestbed, saga_id: str) -> bool:
+    """Whether an undo was left to the background, where each attempt follows a timer."""
+    segments = await locate(testbed.client, saga_id)
+    for run in segments.later if segments else ():
+        history = await testbed.client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history()
+        if any(event.HasField("timer_started_event_attributes") for event in history.events):
+            return True
+    return False
 
 
 async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: State) -> list[str]:
@@ -59,7 +67,7 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
         found.append(f"I16, I22: {end}, although its faults were transient: {detail.cause}")
     found += _repeated(mine)
     # While an undo waits for its provider to return, those that are declared independent go ahead.
-    waited = await described(testbed, f"{RESIDUALS}{held.saga_id}") is not None
+    waited = await _has_waited(testbed, held.saga_id)
     independent = {step.call.step_key for step in detail.steps if waited and DEMO[step.tool].independent_undo}
     found += _out_of_order([entry for entry in mine if _step_key(entry) not in independent])
     if held.case.disruption is Disruption.CANCEL and held.case.phase is not Phase.RECOVERY:

@@ -13,10 +13,10 @@ from random import Random
 import pytest
 
 from countermand.agents.chat.turn_io import TurnResult
+from countermand.saga.history.load import read_report
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.reports import SagaState
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing.servers import until
 from tests.support.commands import Commands
 from tests.support.keys import is_of_saga

@@ -16,9 +16,9 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import ToolsetInterceptor, tools_of
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
+from countermand.saga.recovery.revoking import NotRevocable
 from countermand.saga.recovery.saga_reader import SagaNotFound, list_saga_ids, read_saga
 from countermand.saga.recovery.stuck import stranded_steps
-from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation.client import revoke
 from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
@@ -29,6 +29,7 @@ from tests.support.deleted_histories import delete_history
 from tests.support.plans import Plan, PlannedStep, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
+from tests.support.sagas.segments import newest_segment
 from tests.support.servers.namespaces import new_namespace
 
 
@@ -70,7 +71,9 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
     first, second = [await revoke(client, order, by=by, actor="user", reason="not needed") for by in ("a", "b")]
     assert (first.state, second) == (SagaState.PARTLY_COMPENSATED, first)
     await in_the_log(tmp_path, order, SagaState.PARTLY_COMPENSATED)
-    await delete_history(client, f"revoke/{order}")
+    segment = await newest_segment(client, order)
+    await segment.result()
+    await delete_history(client, segment.id)
     with pytest.raises(NotRevocable, match="is partly_compensated"):
         await revoke(client, order, by="c", actor="user", reason="again")
     assert await active_kinds(env) == ["message"]

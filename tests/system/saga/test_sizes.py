@@ -15,7 +15,6 @@ from countermand import SagaReport, SagaState
 from countermand.operations import settled
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.namespace import register_search_attributes
@@ -25,6 +24,7 @@ from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, parsed
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.segments import rolled_back
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
@@ -166,8 +166,7 @@ async def _interrupted(client: Client, handle: WorkflowHandle[BulkSaga, SagaRepo
     if case.ending == "terminate":
         await handle.terminate("an operator")
         await recover(client, handle.id)
-        recovery = client.get_workflow_handle(f"{RECOVER}{handle.id}", result_type=SagaReport)
-        return await recovery.result()
+        return await rolled_back(client, handle.id)
     points, run_id = await reset_points(client, handle.id)
     await reset(client, handle.id, run_id, points[-1])
     again = client.get_workflow_handle(handle.id, result_type=SagaReport)
@@ -191,7 +190,7 @@ async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: Running
     await until(all_done)
     await handle.terminate("an operator")
     await recover(client, saga_id)
-    report = await client.get_workflow_handle(f"{RECOVER}{saga_id}", result_type=SagaReport).result()
+    report = await rolled_back(client, saga_id)
 
     assert report.state is SagaState.COMPENSATED
     assert STORE.of(saga_id) == []

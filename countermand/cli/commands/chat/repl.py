@@ -67,6 +67,7 @@ from countermand.cli.terminal.console import (
 from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
+from countermand.saga.history.load import read_report
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.exception_formatting import counted
@@ -81,8 +82,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
-from countermand.saga.recovery.residuals_client import latest_report
-from countermand.saga.recovery.saga_reader import read_report
+from countermand.saga.recovery.following import latest_report
 from countermand.saga.revocation.client import RevocationReport, preview_revoke, stop_revoke
 from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import NothingToRevoke, Selection

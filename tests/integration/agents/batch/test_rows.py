@@ -30,6 +30,7 @@ from countermand.settings import Settings
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, lines_of, open_shop
 from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
+from tests.support.sagas.segments import rolled_back
 
 FILE = {name: f"ok {name}" for name in "abc"}
 
@@ -255,7 +256,7 @@ async def test_an_erased_line_of_another_users_batch_does_not_run_again(shop: Sh
     revoked = await shop.sagas.arevoke(
         f"{shop.batch}/1", by="grace", reason="withdrawn", scope=TenantScope(tenant=ada.tenant)
     )
-    await client.get_workflow_handle(f"revoke/{revoked.id}").result()
+    await rolled_back(client, revoked.id)
 
     await erase_batches(client, ada)
 

@@ -36,9 +36,9 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.agents.chat.store import conversations_of
 from countermand.application.conversation import Conversation
+from countermand.saga.history.load import read_report
 from countermand.saga.model.reports import ApprovalRequest, SagaReport
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.recovery.stuck import why_stuck
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until

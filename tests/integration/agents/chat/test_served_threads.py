@@ -46,9 +46,9 @@ from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer
 from countermand.runtime.databases import open_checkpoints, salts_location
 from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.load import read_report
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing import until
 from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Scripted, chain

@@ -12,7 +12,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaReport, SagaRolledBack, ToolRefused, compensable
 from countermand.operations import ResidualAction, ResidualDecision
-from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.send import decide
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, chain
 

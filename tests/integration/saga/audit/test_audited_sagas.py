@@ -19,14 +19,13 @@ from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.verify import reconcile, verify
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.default_timeouts import APPEND
-from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.reconcile import Discrepancy, DiscrepancyKind, ReconciliationReport, repair
-from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import final_states
+from countermand.saga.recovery.send import decide
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
@@ -39,6 +38,7 @@ from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv, Talk
 from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
+from tests.support.sagas.segments import rolled_back, segment_ended
 
 ORDER_TEXT = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers, tok_visa"
 
@@ -132,7 +132,7 @@ async def test_a_terminated_saga_is_in_the_log_through_its_recovery(audited: Dem
     await audited.world.clear_faults()
 
     await recover(audited.client, handle.id, audited.options)
-    await audited.client.get_workflow_handle(f"{RECOVER}{handle.id}").result()
+    await rolled_back(audited.client, handle.id)
 
     entries = await in_the_log(folder, handle.id, SagaState.COMPENSATED)
     assert entries[0].kind == "recovery"
@@ -147,7 +147,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
     left = await audited.run_plan(*ORDER_PLAN)
     await audited.world.clear_faults()
     await decide(audited.client, left.id, ResidualDecision(step_no=ROUTE, choice=ResidualAction.RETRY, by="grace"))
-    await audited.client.get_workflow_handle(f"{RESIDUALS}{left.id}").result()
+    await segment_ended(audited.client, left.id)
     placed = await audited.run_plan(*ORDER_PLAN)
     await in_the_log(folder, placed.id, SagaState.COMMITTED)
 
@@ -183,7 +183,7 @@ async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(aud
 
     await repair(audited.client, found, task_queue=audited.task_queue, options=audited.options)
     await decide(audited.client, placed.id, ResidualDecision(step_no=77, choice=ResidualAction.RETRY, by="grace"))
-    await audited.client.get_workflow_handle(f"{RESIDUALS}{placed.id}").result()
+    await segment_ended(audited.client, placed.id)
 
     async def logged() -> bool:
         decisions = [entry for entry in entries_of(folder, placed.id) if entry.kind == "residual"]

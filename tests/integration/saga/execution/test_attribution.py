@@ -569,7 +569,7 @@ async def test_each_part_whose_refund_is_taken_back_after_its_resend_is_reported
         resolved = await read_saga(client, saga.id)
 
     assert (detail.state, resolved.state) == ("needs_attention", "committed")
-    assert [step.in_effect for step in resolved.steps] == [True, True]
+    assert [step.in_effect for step in resolved.steps] == [True, True, False, False]
     assert (list(agency.charges.values()), len(agency.refunds)) == ([True, True], 2)
 
 

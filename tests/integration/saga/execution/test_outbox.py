@@ -5,15 +5,15 @@ from collections.abc import Callable
 import pytest
 
 from countermand import Policy, SagaState
-from countermand.saga.recovery.saga_reader import read_report
+from countermand.saga.history.load import read_report
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.plans import PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, awaited
 from tests.support.sagas.env import SagaEnv
+from tests.support.sagas.segments import rolled_back
 
 SERVED = SLOW_BANK
 DESK = one_agent(*SLOW_BANK, "run_plan_script", of=SLOW_BANK)
@@ -60,8 +60,7 @@ async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, scri
     await turn.terminate()
     await recover(saga_env.client, turn.id)
 
-    recovery = saga_env.client.get_workflow_handle_for(UndoSaga.run, f"recover/{turn.id}")
-    assert (await recovery.result()).state is SagaState.NEEDS_ATTENTION
+    assert (await rolled_back(saga_env.client, turn.id)).state is SagaState.NEEDS_ATTENTION
     assert BOOKS[turn.id].mails == ["b"]
 
 

@@ -23,7 +23,6 @@ from countermand.operations import (
     settled,
 )
 from countermand.saga import CauseKind
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import PendingStep, can_go_forward
 from countermand.saga.recovery.saga_reader import read_saga
@@ -35,6 +34,7 @@ from tests.support.models.desks import one_agent
 from tests.support.plans import PlannedSaga, PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 from tests.support.sagas.env import SagaEnv
+from tests.support.sagas.segments import newest_segment, segment_ended
 
 
 @compensable(undo=lambda _: None)
@@ -170,7 +170,7 @@ async def test_a_call_that_cannot_be_stopped_is_undone_when_it_lands(skipping_en
     assert report.state is SagaState.COMPENSATING
     order.books.transfer = "paid"
 
-    await skipping_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}").result()
+    await segment_ended(skipping_env.client, report.id)
     assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
 
 
@@ -302,7 +302,7 @@ async def test_a_step_that_was_given_up_stays_listed_when_a_webhook_reports_anot
     await order.reaches(SagaState.NEEDS_ATTENTION)
     give_up = ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="grace", reason="it may stay")
     await decide(saga_env.client, order.handle.id, give_up)
-    residuals = saga_env.client.get_workflow_handle(f"residuals/{order.handle.id}")
+    residuals = await newest_segment(saga_env.client, order.handle.id)
     await residuals.result()
 
     async def listed() -> list[int]:

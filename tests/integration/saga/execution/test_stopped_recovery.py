@@ -20,7 +20,7 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from countermand import Countermand, SagaRolledBack, SagaState, StepContext, Toolset, compensable, irreversible
 from countermand.saga import served_tools, workflow_saga
-from countermand.saga.history.runs import all_steps
+from countermand.saga.history.load import all_steps
 from countermand.testing import until
 from tests.protocol.history import check_history
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, with_deadline

@@ -16,7 +16,7 @@ from countermand import Call, Countermand, SagaReport, SagaRolledBack, TenantSco
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.recovery.revoking import NotRevocable
 from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, asks, chain, says
 
@@ -328,7 +328,8 @@ async def test_earlier_undos_wait_for_the_repeat_of_one_that_has_found_nothing(s
 
 
 async def test_a_revocation_repeats_an_undo_that_has_found_nothing(sagas: Countermand) -> None:
-    provider = SlowSearch()
+    # The revocation has to begin while the booking may still be hidden, also on a busy machine.
+    provider = SlowSearch(timedelta(seconds=8))
 
     with ran(sagas, provider.reserve) as (own, report):
         ended = await settled(

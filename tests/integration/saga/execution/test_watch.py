@@ -23,12 +23,13 @@ from countermand import (
     irreversible,
 )
 from countermand.runtime.worker import build_worker
-from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.model.types import RETRANSMISSION_TIME
+from countermand.saga.recovery.alerts import SLOW
 from countermand.testing import servers
 from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
+from tests.support.sagas.segments import newest_segment
 
 NEVER = timedelta(days=1)
 
@@ -101,7 +102,7 @@ async def skipping(tools: Toolset) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvi
 
 async def after_watch(server: WorkflowEnvironment, report: SagaReport) -> SagaReport:
     """Let the watch pass, and check that no operator was alerted to a slow rollback."""
-    held = server.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}")
+    held = await newest_segment(server.client, report.id)
     time_passes = asyncio.create_task(server.sleep(timedelta(hours=1)))
     ended = await held.result()
     time_passes.cancel()
@@ -161,7 +162,7 @@ async def test_an_irreversible_call_has_no_effect_only_at_the_end_of_its_watch()
         began = await server.get_current_time()
         report = await env.run_plan(PlannedStep(tool="wire"))
         ended = await after_watch(server, report)
-        closed = (await env.client.get_workflow_handle(f"residuals/{report.id}").describe()).close_time
+        closed = (await (await newest_segment(env.client, report.id)).describe()).close_time
 
     assert [residual.status for residual in report.residuals] == ["watching"]
     assert ended.state is SagaState.COMPENSATED

@@ -35,7 +35,6 @@ from countermand.agents.models.scripted import ScriptedModel
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.runtime.databases import log_location, open_records
 from countermand.saga import served_tools, workflow_saga
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
@@ -44,6 +43,7 @@ from tests.support.deleted_histories import delete_history
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk, with_deadline
 from tests.support.sagas.locks import lose_locks
+from tests.support.sagas.segments import rolled_back
 
 MADE: list[str] = []
 
@@ -298,7 +298,7 @@ async def test_a_repeat_never_undoes_the_first_effect(owner: Countermand, desk: 
     await client.get_workflow_handle(terminated.id).terminate()
     assert "busy" in _refusal(owner, ada, desk.book, "taxi")
     await recover(client, terminated.id)
-    await client.get_workflow_handle(f"{RECOVER}{terminated.id}").result()
+    await rolled_back(client, terminated.id)
     assert desk.booked == ["seat"]
 
     _commit(owner, ada, desk.book, "taxi")

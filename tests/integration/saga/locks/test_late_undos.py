@@ -26,11 +26,11 @@ from countermand import (
     restorable,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.support.declarations import RAISES
 from tests.support.sagas.resetting import reset
+from tests.support.sagas.segments import newest_segment
 
 HOUR = timedelta(hours=1)
 PROMPT = timedelta(milliseconds=100)
@@ -164,7 +164,7 @@ async def test_so_it_is_after_the_saga_was_stopped(on_loopback: Countermand, sto
 async def terminate(client: Client, saga_id: str) -> WorkflowHandle[Any, Any]:
     await client.get_workflow_handle(saga_id).terminate()
     await recover(client, saga_id)
-    return client.get_workflow_handle(f"{RECOVER}{saga_id}")
+    return await newest_segment(client, saga_id)
 
 
 async def reset_to_undo(client: Client, saga_id: str) -> WorkflowHandle[Any, Any]:

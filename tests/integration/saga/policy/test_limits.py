@@ -12,7 +12,6 @@ from countermand import Countermand, Limits, Policy, SagaState, Selection
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.policy import Limit, Money, ReserveLimit
 from countermand.saga.model.types import CallOutcome, JsonObject, Principal, StepContext
 from countermand.saga.policy.approvals import decide_approval
@@ -26,6 +25,7 @@ from tests.support.own_graphs import GO, Desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
+from tests.support.sagas.segments import rolled_back
 
 
 def desk_with_limits(**limits: Limit) -> ChatGraph:
@@ -140,7 +140,7 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
 
     await turn.terminate("a mistake")
     await recover(saga_env.client, turn.id, saga_env.options)
-    await saga_env.client.get_workflow_handle(f"{RECOVER}{turn.id}").result()
+    await rolled_back(saga_env.client, turn.id)
 
     assert (before, await count_reservations(saga_env)) == (1, 0)
     assert await saga_env.world.active_effects() == []

@@ -10,7 +10,7 @@ from temporalio.worker import Worker
 
 from countermand import Limit, Limits, Money, Policy
 from countermand.saga import workflow_saga
-from countermand.saga.recovery.saga_reader import read_report
+from countermand.saga.history.load import read_report
 from countermand.testing.servers import until
 from tests.support.providers.bank import BANK, DECLINED, booked
 from tests.support.sagas.entry_points import EntryPoints

@@ -5,7 +5,6 @@ from temporalio.client import WorkflowHandle
 
 from countermand import Limit, Limits, Policy, SagaReport, SagaState
 from countermand.saga import CauseKind, SagaOptions
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
@@ -16,6 +15,7 @@ from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.bank import DECLINED, UNANSWERED, booked, principals
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.entry_points import EntryPoints, Groups, Job, OwnWorkflow
+from tests.support.sagas.segments import rolled_back
 
 
 def in_turn(account: str, *tools: str, amount: int = 100) -> Groups:
@@ -123,7 +123,7 @@ async def test_the_undo_of_a_recovery_gets_the_principal(entry_points: EntryPoin
 
     await handle.terminate()
     await recover(entry_points.client, account, SagaOptions())
-    await entry_points.client.get_workflow_handle(f"{RECOVER}{account}").result()
+    await rolled_back(entry_points.client, account)
 
     assert principals[account] == {(role, job.principal) for role in ("call", "probe", "undo")}
     assert booked[account] == {}

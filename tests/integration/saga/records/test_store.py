@@ -22,7 +22,7 @@ from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_head
 from countermand.saga.audit.receipt_checks import AuditFindingKind, check_records
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset

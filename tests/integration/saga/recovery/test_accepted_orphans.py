@@ -19,16 +19,17 @@ from countermand import (
     irreversible,
 )
 from countermand.saga import workflow_saga
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.ids import StepId
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.recovery.backup_restore import hold_everything
 from countermand.saga.recovery.reconcile import reconcile, repair
-from countermand.saga.recovery.residuals_client import NoSuchResidual, decide
+from countermand.saga.recovery.send import NoSuchResidual, decide
 from countermand.tools import ListedEffect
 from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
+from tests.support.sagas.segments import segment_ended
 
 CHARGE, MAIL, SECOND_MAIL, AFTER_BACKUP = 1, 3, 4, 999
 
@@ -101,7 +102,7 @@ class Shop:
 
     async def wait_for_residuals(self, saga_id: str) -> None:
         client = await self.sagas.client()
-        await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
+        await segment_ended(client, saga_id)
 
     async def try_to_accept(self, saga_id: str, step_no: int) -> SagaState:
         with suppress(NoSuchResidual):
@@ -240,7 +241,7 @@ async def test_an_earlier_use_of_an_id_is_not_accepted_after_its_refund(shop: Sh
 async def test_a_refund_that_fails_late_does_not_bring_the_room_back(shop: Shop) -> None:
     shop.refund_mode = "is refused"
     saga_id = await rolled_back(shop)
-    # The orphan keeps the residuals workflow running, which has never held the room.
+    # The orphan keeps the segment running, which has never held the room.
     await as_an_orphan(shop)
     shop.refund_mode = "fails later"
     await shop.resolve(saga_id, CHARGE, ResidualAction.RETRY)

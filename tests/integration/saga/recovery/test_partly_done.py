@@ -6,13 +6,15 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowFailureError
 
-from countermand import Call, PartlyDone, SagaReport, SagaState, StepContext, Toolset, compensable, irreversible
-from countermand.saga.history.runs import all_steps
-from countermand.saga.model.ids import RECOVER
+from countermand import Call, PartlyDone, SagaState, StepContext, Toolset, compensable, irreversible
+from countermand.saga.history.extract import recorded_steps
+from countermand.saga.history.segments import locate
+from countermand.saga.ledger.handover import Handover, RecoveryTrigger
+from countermand.saga.recovery.send import start_segment
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSaga, UndoSagaInput
 from tests.support.plans import PlannedStep
 from tests.support.sagas.env import SagaEnv
+from tests.support.sagas.segments import newest_segment, rolled_back
 
 BOOKED = defaultdict[str, set[str]](set)
 
@@ -54,23 +56,21 @@ async def test_the_rest_of_a_call_stays_in_doubt(saga_env: SagaEnv, padding: int
 
     assert await recover(saga_env.client, plan.id)
 
-    report = await saga_env.client.get_workflow_handle(f"{RECOVER}{plan.id}", result_type=SagaReport).result()
+    report = await rolled_back(saga_env.client, plan.id)
     assert (report.state, BOOKED[plan.id]) == (SagaState.NEEDS_ATTENTION, {"hotel"})
 
 
 async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv) -> None:
     saga_id = (await saga_env.run_plan(PlannedStep(tool="send_invitations"))).id
     # Nothing follows the call that could hold the workflow until it is terminated, so the test starts the recovery.
-    steps = tuple(await all_steps(saga_env.client, saga_id))
-    start = UndoSagaInput(
-        saga_id=saga_id,
-        reason="lost",
-        why=RecoveryTrigger(closed_as="terminated", found=SagaState.OPEN),
-        steps=steps,
-    )
+    own = await saga_env.client.get_workflow_handle(saga_id).fetch_history()
+    steps = await recorded_steps(own.events, saga_env.client.data_converter)
+    await (await newest_segment(saga_env.client, saga_id)).terminate()
+    segments = await locate(saga_env.client, saga_id)
+    assert segments is not None
+    why = RecoveryTrigger(closed_as="terminated", found=SagaState.OPEN)
+    await start_segment(saga_env.client, segments, Handover(saga_id=saga_id, why=why, steps=tuple(steps)))
 
-    report = await saga_env.client.execute_workflow(
-        UndoSaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=saga_env.task_queue
-    )
+    report = await rolled_back(saga_env.client, saga_id)
 
     assert report.state is SagaState.NEEDS_ATTENTION

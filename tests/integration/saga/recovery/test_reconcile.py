@@ -10,15 +10,13 @@ from countermand import (
     StepContext,
     irreversible,
 )
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.idempotency_keys import saga_digest
-from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.reconcile import Discrepancy, DiscrepancyKind, reconcile, repair
-from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.send import decide
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.client import revoke
 from countermand.testing import isolated
 from countermand.testing.servers import until
@@ -27,6 +25,7 @@ from tests.support.keys import EXECUTION, call_key, is_of_saga, key_pattern, par
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
+from tests.support.sagas.segments import rolled_back, segment_ended
 
 PlantOrphan = Callable[[DemoEnv, str, str], Awaitable[None]]
 
@@ -139,7 +138,7 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
 
     unknown = f"unknown-{saga_digest(stray)}:{EXECUTION}"
     assert (repairs.recovered, set(repairs.held), repairs.by_hand) == ((terminated,), {unknown, good}, ())
-    await isolated_env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{terminated}").result()
+    await rolled_back(isolated_env.client, terminated)
     assert (await read_saga(isolated_env.client, good)).state is SagaState.NEEDS_ATTENTION
     for saga_id, step in ((unknown, 2), (good, 77)):
         retry = ResidualDecision(step_no=step, choice=ResidualAction.RETRY, by="grace")
@@ -147,7 +146,7 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     assert await isolated_env.world.active_effects() == before
     assert (await read_saga(isolated_env.client, good)).state is SagaState.COMMITTED
     assert await findings(isolated_env) == ()
-    await isolated_env.client.get_workflow_handle(f"{RESIDUALS}{good}").result()
+    await segment_ended(isolated_env.client, good)
     await revoke(isolated_env.client, good, by="grace", actor="operator:grace", reason="not wanted")
     assert [effect.kind for effect in await isolated_env.world.active_effects()] == ["message"]
     assert (await read_saga(isolated_env.client, good)).state is SagaState.PARTLY_COMPENSATED
@@ -292,11 +291,10 @@ async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again
     assert not await recover(isolated_env.client, report.id)
 
     await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)
-    repeated = await repair(
-        isolated_env.client, await reconcile(isolated_env.client), task_queue=isolated_env.task_queue
-    )
+    repeated = await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)
 
     assert repeated.held == (report.id,)
+    assert (await reconcile(isolated_env.client)).findings == ()
     assert (await read_saga(isolated_env.client, report.id)).state is SagaState.NEEDS_ATTENTION
     await decide(isolated_env.client, report.id, ResidualDecision(step_no=3, choice=ResidualAction.RETRY, by="grace"))
     assert (await isolated_env.world.operations()).count("payments.refund") == 2

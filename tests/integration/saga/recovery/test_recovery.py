@@ -5,16 +5,15 @@ import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.segments import newest_segment, rolled_back
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 
@@ -32,7 +31,7 @@ async def terminated_at(env: DemoEnv, operation: str, *, effect: str = "before")
 
 
 async def recovered(env: DemoEnv, saga_id: str) -> SagaReport:
-    return await env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}").result()
+    return await rolled_back(env.client, saga_id)
 
 
 @pytest.mark.sampled(every=3)
@@ -97,7 +96,7 @@ async def test_a_terminated_recovery_is_resumed(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("payments.void", "hang")
     await recover(saga_env.client, handle.id)
     await until(lambda: saga_env.world.fired(fault))
-    recovery = saga_env.client.get_workflow_handle(f"{RECOVER}{handle.id}")
+    recovery = await newest_segment(saga_env.client, handle.id)
     await recovery.terminate("again")
     await saga_env.world.clear_faults()
 
@@ -111,24 +110,18 @@ async def test_a_terminated_recovery_is_resumed(saga_env: DemoEnv) -> None:
     assert operations.count("cloud.terminate_cluster") == 1
 
 
-@pytest.mark.nightly
-async def test_a_saga_reset_after_its_recovery_and_terminated_again_is_recovered_again(
-    saga_env: DemoEnv,
-) -> None:
+async def test_a_saga_that_is_reset_after_its_recovery_stays_undone(saga_env: DemoEnv) -> None:
     handle = await terminated_at(saga_env, "dns.register")
     assert await recover(saga_env.client, handle.id)
     await recovered(saga_env, handle.id)
     assert not await recover(saga_env.client, handle.id)
     points, run_id = await reset_points(saga_env.client, handle.id)
-    fault = await saga_env.world.fault("inventory.quote", "hang")
+    requests = await saga_env.world.operations()
+
     await reset(saga_env.client, handle.id, run_id, points[0])
-    await until(lambda: saga_env.world.fired(fault))
-    await saga_env.client.get_workflow_handle(handle.id).terminate("again")
-    await saga_env.world.clear_faults()
 
-    assert await recover(saga_env.client, handle.id)
-
-    assert (await recovered(saga_env, handle.id)).state is SagaState.COMPENSATED
+    report = await saga_env.client.get_workflow_handle(handle.id, result_type=SagaReport).result()
+    assert (report.state, await saga_env.world.operations()) == (SagaState.COMPENSATED, requests)
     assert await saga_env.world.active_effects() == []
     assert not await recover(saga_env.client, handle.id)
 

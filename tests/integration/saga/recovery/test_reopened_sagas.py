@@ -9,16 +9,16 @@ from temporalio.client import Client
 
 from countermand import Call, Countermand, SagaRolledBack, SagaState, StepContext, compensable
 from countermand.cli.options.sagas import temporal_client
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.completion_delivery import complete
 from countermand.saga.recovery.reconcile import reconcile, repair
-from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.send import decide
 from countermand.tools import ListedEffect
-from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
+from tests.support.own_graphs import simulated_settings
+from tests.support.sagas.segments import newest_segment, segment_ended
 
 
 class Hotel:
@@ -103,7 +103,7 @@ async def sagas(hotel: Hotel, tmp_path: Path) -> AsyncGenerator[Countermand]:
         yield sagas
 
 
-@pytest.mark.parametrize("has_ended", [False, True], ids=["at once", "after the residuals workflow has ended"])
+@pytest.mark.parametrize("has_ended", [False, True], ids=["at once", "after its segment has ended"])
 @pytest.mark.parametrize("find_failed_refund", [by_reconciliation, by_webhook])
 async def test_a_failed_refund_keeps_the_room_listed(
     hotel: Hotel, sagas: Countermand, find_failed_refund: FindFailedRefund, has_ended: bool
@@ -111,7 +111,7 @@ async def test_a_failed_refund_keeps_the_room_listed(
     client = await sagas.client()
     saga_id = await hotel.fail_an_order(sagas)
     if has_ended:
-        await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
+        await segment_ended(client, saga_id)
 
     await find_failed_refund(hotel, sagas, saga_id)
     await resolve(sagas, saga_id, 2, ResidualAction.RETRY)
@@ -123,7 +123,7 @@ async def test_a_failed_refund_keeps_the_room_listed(
 async def test_an_orphan_with_the_rooms_number_does_not_replace_it(hotel: Hotel, sagas: Countermand) -> None:
     client = await sagas.client()
     saga_id = await hotel.fail_an_order(sagas)
-    await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
+    await segment_ended(client, saga_id)
     hotel.charges[:] = [ListedEffect(key=hotel.rooms[0], kind="charge", id="2")]
 
     await repair_all(client, sagas.task_queue)
@@ -134,22 +134,17 @@ async def test_an_orphan_with_the_rooms_number_does_not_replace_it(hotel: Hotel,
 
 
 @pytest.mark.parametrize("find_failed_refund", [by_reconciliation, by_webhook])
-async def test_a_failed_refund_resumes_a_terminated_residuals_workflow(
-    hotel: Hotel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, find_failed_refund: FindFailedRefund
+async def test_a_failed_refund_continues_a_terminated_segment(
+    hotel: Hotel, sagas: Countermand, find_failed_refund: FindFailedRefund
 ) -> None:
-    # The simulated server can't reset a workflow.
-    monkeypatch.setenv(REAL_TEMPORAL, "1")
-    settings = simulated_settings(tmp_path)
-    async with Countermand(hotel.book, hotel.charge, name="hotel", settings=settings) as sagas:
-        client = await sagas.client()
-        saga_id = await hotel.fail_an_order(sagas, rooms=2)
-        await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").terminate()
+    saga_id = await hotel.fail_an_order(sagas, rooms=2)
+    await (await newest_segment(await sagas.client(), saga_id)).terminate()
 
-        await find_failed_refund(hotel, sagas, saga_id)
-        await resolve(sagas, saga_id, 3, ResidualAction.RETRY)
+    await find_failed_refund(hotel, sagas, saga_id)
+    await resolve(sagas, saga_id, 3, ResidualAction.RETRY)
 
-        assert (len(hotel.rooms), hotel.charges) == (2, [])
-        assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book", "book"])
+    assert (len(hotel.rooms), hotel.charges) == (2, [])
+    assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book", "book"])
 
 
 async def test_a_repair_needs_neither_a_worker_nor_the_sagas_record(
@@ -159,7 +154,7 @@ async def test_a_repair_needs_neither_a_worker_nor_the_sagas_record(
     async with Countermand(hotel.book, hotel.charge, name="hotel", settings=settings) as sagas:
         client = await sagas.client()
         saga_id = await hotel.fail_an_order(sagas)
-        await client.get_workflow_handle(f"{RESIDUALS}{saga_id}").result()
+        await segment_ended(client, saga_id)
 
     elsewhere = settings.model_copy(update={"state_folder": tmp_path_factory.mktemp("operator")})
     async with temporal_client(elsewhere, tools_of(client)) as operator:

@@ -8,15 +8,15 @@ from contextlib import suppress
 
 import pytest
 from temporalio import workflow
-from temporalio.client import Client, WorkflowHandle
+from temporalio.client import Client, WorkflowFailureError, WorkflowHandle
 from temporalio.worker import Worker
 
 from countermand import Call, Countermand, SagaReport, SagaRolledBack, SagaState, TenantScope, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.saga import workflow_saga
-from countermand.saga.model.ids import REVOKE
 from countermand.testing import until
 from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.segments import has_segment, newest_segment, rolled_back
 
 pytestmark = pytest.mark.real_temporal
 
@@ -157,12 +157,16 @@ async def test_a_revocation_that_is_reset_to_its_refund_keeps_its_one_refund(ord
     revoking = asyncio.create_task(
         order.sagas.arevoke(order.id, by="grace", reason="a mistake", scope=TenantScope(tenant="default"))
     )
-    during_refund = await order.task_during("refund", REVOKE + order.id)
+    await until(lambda: has_segment(order.client, order.id))
+    segment = await newest_segment(order.client, order.id)
+    during_refund = await order.task_during("refund", segment.id)
     await revoking
 
-    await order.reset_to(during_refund, REVOKE + order.id)
+    await order.reset_to(during_refund, segment.id)
 
-    report = await order.client.get_workflow_handle(REVOKE + order.id, result_type=SagaReport).result()
+    with pytest.raises(WorkflowFailureError):
+        await segment.result()
+    report = await rolled_back(order.client, order.id)
     assert (report.state, order.requests) == (SagaState.COMPENSATED, ["charge", "refund"])
 
 

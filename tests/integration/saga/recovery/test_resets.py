@@ -20,11 +20,9 @@ from typing_extensions import override
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaOptions
-from countermand.saga.history.runs import all_steps
-from countermand.saga.model.ids import RECOVER
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.segments import locate, locate_by_run
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.recovery.janitor import recover_superseded
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
@@ -73,9 +71,11 @@ async def test_a_recovery_leaves_a_saga_alone_that_was_reset_since_its_history_w
 
     config = saga_env.client.config()
     config["interceptors"] = [SlowJanitor(saga_env, saga.id)]
+    segments = await locate(saga_env.client, saga.id)
+    assert segments is not None
     await recover(Client(**config), saga.id)
     with pytest.raises(WorkflowFailureError) as failed:
-        await saga_env.client.get_workflow_handle(f"{RECOVER}{saga.id}").result()
+        await saga_env.client.get_workflow_handle(str(segments.next_id)).result()
     assert "was reset: nothing was undone" in str(failed.value.cause)
 
     assert await saga_env.world.active_effects() == []
@@ -162,7 +162,7 @@ async def test_the_steps_before_a_reset_are_found_although_their_run_is_not_list
     assert [step.no for step in await all_steps(Client(**config), saga.id)] == [1, 2]
 
 
-async def test_a_reset_run_is_not_undone_although_its_id_is_reused_and_its_successor_is_not_listed(
+async def test_the_run_that_follows_a_reset_counts_although_its_id_is_reused_and_it_is_not_listed(
     runner: SagaRunner,
 ) -> None:
     client = runner.client
@@ -171,7 +171,7 @@ async def test_a_reset_run_is_not_undone_although_its_id_is_reused_and_its_succe
     first = await client.start_workflow(ScriptedSaga.run, script, id=saga_id, task_queue=runner.task_queue)
     await until(runner.world.active_effects)
     points, run_id = await reset_points(client, saga_id)
-    await reset(client, saga_id, run_id, points[-1])
+    successor = await reset(client, saga_id, run_id, points[-1])
     await client.get_workflow_handle(saga_id).terminate()
     await client.execute_workflow(
         ScriptedSaga.run, runner.script(call("hold_stock_slowly")), id=saga_id, task_queue=runner.task_queue
@@ -181,7 +181,9 @@ async def test_a_reset_run_is_not_undone_although_its_id_is_reused_and_its_succe
     config = client.config()
     config["interceptors"] = [NothingListed()]
 
-    assert not await recover_superseded(Client(**config), was_reset, SagaOptions())
+    segments = await locate_by_run(Client(**config), was_reset)
+    assert segments is not None
+    assert [run.run_id for run in segments.runs] == [successor]
 
 
 @pytest.mark.parametrize("back", [3, 6])

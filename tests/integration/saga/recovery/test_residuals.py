@@ -10,12 +10,12 @@ from temporalio.client import Client
 from countermand import SagaReport, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision, ResidualsWorkflow
-from countermand.saga.model.ids import RECOVER, RESIDUALS
+from countermand.saga.history.load import load
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.residuals_client import NoSuchResidual, ResidualsUnresponsive, decide
-from countermand.saga.recovery.saga_reader import list_sagas, read_residuals, read_saga
+from countermand.saga.recovery.saga_reader import list_sagas, read_saga
+from countermand.saga.recovery.send import NoSuchResidual, ResidualsUnresponsive, decide
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
@@ -24,6 +24,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
+from tests.support.sagas.segments import newest_segment, rolled_back, segment_ended
 
 WAITING = (2, 4, 5, 6)
 """The steps whose undos wait for that of the route."""
@@ -109,7 +110,7 @@ async def failed_undo_of_route_and_hold(env: DemoEnv) -> SagaReport:
 async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route_and_hold(saga_env)
     await decide(saga_env.client, report.id, decision(ResidualAction.GIVE_UP, "the zone was sold"))
-    held = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{report.id}")
+    held = await newest_segment(saga_env.client, report.id)
     await held.terminate("to clean up")
 
     async def swept() -> bool:
@@ -123,16 +124,17 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     assert (await decide(saga_env.client, report.id, hold)).settled
     for no in reversed(WAITING):
         await decide(saga_env.client, report.id, hold.model_copy(update={"step_no": no}))
-    assert [one.decision.step_no for one in (await held.result()).decisions] == [ROUTE, AUTHORIZE, *reversed(WAITING)]
+    await segment_ended(saga_env.client, report.id)
+    ledger = await load(saga_env.client, report.id)
+    assert ledger is not None
+    assert [one.decision.step_no for one in ledger.saga.decisions] == [ROUTE, AUTHORIZE, *reversed(WAITING)]
     assert await active_kinds(saga_env) == ["route"]
 
 
 @pytest.mark.nightly
 async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
-    # Before their first workflow task there is nothing to resume from.
-    await until(lambda: read_residuals(saga_env.client, f"{RESIDUALS}{report.id}"))
-    await saga_env.client.get_workflow_handle(f"{RESIDUALS}{report.id}").terminate("to clean up")
+    await (await newest_segment(saga_env.client, report.id)).terminate("to clean up")
     await saga_env.world.clear_faults()
 
     assert (await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))).settled
@@ -141,7 +143,7 @@ async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
 
 async def test_a_cancel_does_not_release_residuals(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
-    held = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{report.id}")
+    held = await newest_segment(saga_env.client, report.id)
     await held.cancel()
     await saga_env.world.clear_faults()
 
@@ -205,7 +207,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
         await until(lambda: world.fired(hang))
         await handle.terminate()
         await recover(client, saga_id)
-        await client.get_workflow_handle(f"{RECOVER}{saga_id}").result()
+        await rolled_back(client, saga_id)
 
     given = decision(ResidualAction.GIVE_UP, "it may stay")
     for signer in (None, mallory):

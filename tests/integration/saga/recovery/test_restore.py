@@ -1,5 +1,6 @@
 """What was under way in a backup is held. A namespace whose worker has stopped stands for the backup."""
 
+import asyncio
 from collections.abc import AsyncGenerator
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -14,11 +15,14 @@ from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.store import EXPIRED, ConversationStore, conversations_of
+from countermand.operations import NoSuchResidual
 from countermand.runtime.restored_conversations import close_conversations
 from countermand.runtime.worker import build_worker
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.load import load
 from countermand.saga.history.temporal_queries import initial_state
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.ledger.handover import RevocationTrigger
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.recovery.backup_restore import check_no_workers, hold_everything
@@ -26,9 +30,9 @@ from countermand.saga.recovery.completion_delivery import reopen_step
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile, repair
-from countermand.saga.recovery.residuals_client import decide
-from countermand.saga.recovery.saga_reader import list_sagas, read_recorded_saga, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, UndoSagaInput, start_undo
+from countermand.saga.recovery.revoking import NotRevocable, revoke_as
+from countermand.saga.recovery.saga_reader import list_sagas, read_saga
+from countermand.saga.recovery.send import decide
 from countermand.saga.revocation.client import revoke
 from countermand.saga.revocation.job import RevocationJob, RevocationJobInput, RevocationJobStatus
 from countermand.saga.revocation.selection import Selection, SelectionCursor
@@ -39,6 +43,7 @@ from tests.support.keys import call_key
 from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds
+from tests.support.sagas.segments import has_segment, segment_ended
 from tests.support.servers.namespaces import new_namespace
 
 REST = 999
@@ -95,9 +100,25 @@ async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unk
 
 
 async def read_recorded_step(env: DemoEnv, saga_id: str, step_no: int) -> RecordedStep:
-    saga = await read_recorded_saga(env.client, saga_id)
-    assert saga is not None
-    return saga.steps[step_no - 1]
+    return (await read_saga(env.client, saga_id)).steps[step_no - 1]
+
+
+async def test_a_restore_knows_of_an_undo_by_hand(env: DemoEnv) -> None:
+    async with build_worker(env.client, task_queue=env.task_queue):
+        saga_id = await half_an_order(env)
+    await hold_everything(env.client)
+    async with build_worker(env.client, task_queue=env.task_queue):
+        by_hand = ResidualDecision(
+            step_no=RESERVE, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="released", despite_probe=True
+        )
+        await decide(env.client, saga_id, by_hand)
+
+    await hold_everything(env.client)
+
+    async with build_worker(env.client, task_queue=env.task_queue):
+        assert RESERVE not in [left.step_no for left in (await read_saga(env.client, saga_id)).residuals]
+        with pytest.raises(NoSuchResidual, match="--accept needs"):
+            await settle(env, saga_id, REST, ResidualAction.ACCEPT)
 
 
 async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
@@ -106,13 +127,11 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
     await hold_everything(env.client)
     async with build_worker(env.client, task_queue=env.task_queue):
         assert await settle(env, saga_id, REST, ResidualAction.ACCEPT) is SagaState.COMMITTED
-        await env.client.get_workflow_handle(f"residuals/{saga_id}").result()
-        saga, step = await read_recorded_saga(env.client, saga_id), await read_recorded_step(env, saga_id, RESERVE)
+        await segment_ended(env.client, saga_id)
+        saga, step = await load(env.client, saga_id), await read_recorded_step(env, saga_id, RESERVE)
         assert saga is not None
 
-        await reopen_step(
-            env.client, saga, step.model_copy(update={"compensation": CompensationStatus.PENDING}), "late"
-        )
+        await reopen_step(env.client, saga, step.reopened(compensation=CompensationStatus.PENDING), "late")
 
         assert (await read_saga(env.client, saga_id)).state is SagaState.NEEDS_ATTENTION
         assert (await sweep(env.client, SweepInput())).recovered == ()
@@ -186,11 +205,10 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
         assert healing.state is SagaState.COMPENSATING
     await env.world.clear_faults()
     await client.get_workflow_handle(lost).terminate("the janitor has not seen it yet")
-    step = await read_recorded_step(env, revoked, RESERVE)
-    revocation = UndoSagaInput(
-        saga_id=revoked, why=RevocationTrigger(by="a", actor="operator:a"), reason="", steps=(step,)
-    )
-    await start_undo(client, revocation, env.task_queue)
+    # No worker runs, so the revocation stays where it has begun.
+    revoking = asyncio.create_task(revoke_as(client, revoked, RevocationTrigger(by="a", actor="operator:a"), ""))
+    await until(lambda: has_segment(client, revoked))
+    revoking.cancel()
     unbegun = env.new_id()
     # Like the saga of a graph, this one has its search attributes before a worker has seen it.
     attributes = initial_state(unbegun, env.options, ANONYMOUS)

@@ -14,10 +14,10 @@ from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import reconcile, verify
 from countermand.saga.history.runs import read_closed
-from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.recovery.saga_reader import detail_of, final_states, read_recorded_saga, read_saga
+from countermand.saga.recovery.saga_reader import detail_of, final_states, read_saga
 from tests.integration.saga.revocation.shop import Order, Shop
 from tests.support.own_graphs import simulated_settings
+from tests.support.sagas.segments import segment_ended
 
 
 def fail_after_shipping(sagas: Countermand, shop: Shop) -> str:
@@ -59,12 +59,10 @@ async def test_an_accepted_saga_is_committed_and_can_be_revoked(tmp_path: Path, 
 
         accept = ResidualDecision(step_no=1, choice=ResidualAction.ACCEPT, by="ada", reason="it has shipped")
         await decide(client, saga_id, accept)
-        await client.get_workflow_handle(RESIDUALS + saga_id).result()
+        await segment_ended(client, saga_id)
         await assert_shown(sagas, saga_id, SagaState.COMMITTED, undo="none")
         # Otherwise reconciliation would take the order for an orphan.
-        reconciled = await read_recorded_saga(client, saga_id)
-        assert reconciled is not None
-        assert reconciled.state is SagaState.COMMITTED
+        assert (await read_saga(client, saga_id, queries=False)).state is SagaState.COMMITTED
 
         with pytest.raises(NotRevocable, match="can no longer be undone"):
             await sagas.arevoke(saga_id, by="ada", reason="not wanted")
@@ -78,6 +76,6 @@ async def test_an_accepted_saga_is_committed_and_can_be_revoked(tmp_path: Path, 
         else:
             await sagas.arevoke(saga_id, by="ada", reason=how, despite_conflicts=True)
             await decide(client, saga_id, ResidualDecision(step_no=1, choice=ResidualAction.OVERWRITE, by="ada"))
-            await client.get_workflow_handle(RESIDUALS + saga_id).result()
+            await segment_ended(client, saga_id)
         assert shop.orders["1"] == Order("cancelled", paid=0)
         await assert_shown(sagas, saga_id, SagaState.COMPENSATED, undo="done")

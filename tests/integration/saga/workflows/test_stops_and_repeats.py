@@ -24,6 +24,7 @@ from countermand.testing.servers import until
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN
+from tests.support.sagas.segments import newest_segment, rolled_back
 
 FIRST = ORDER_PLAN[:3]
 
@@ -83,7 +84,7 @@ async def test_a_plan_that_is_stopped_between_irreversible_steps_is_not_committe
     if terminated:
         await plan.terminate()
         assert await recover(saga_env.client, plan.id)
-        report = await saga_env.client.get_workflow_handle(f"recover/{plan.id}", result_type=SagaReport).result()
+        report = await rolled_back(saga_env.client, plan.id)
     else:
         await plan.cancel()
         report = await plan.result()
@@ -146,8 +147,8 @@ async def test_a_key_is_tried_again_after_its_saga_was_terminated_before_its_fir
     first = await start_once(client, request, start)
     await client.get_workflow_handle(first.saga_id).terminate()
     assert await recover(client, first.saga_id)
-    recovery = client.get_workflow_handle(f"recover/{first.saga_id}", result_type=SagaReport)
-    assert (await recovery.result()).state is SagaState.COMPENSATED
+    recovery = await newest_segment(client, first.saga_id)
+    assert (await recovery.result()).saga.state is SagaState.COMPENSATED
     second = await start_once(client, request, start)
 
     assert second.is_new

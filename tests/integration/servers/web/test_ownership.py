@@ -37,11 +37,10 @@ from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.operations import NotRevocable
 from countermand.saga import SagaNotFound
 from countermand.saga.audit.log import LOG_FILE
-from countermand.saga.history.runs import all_steps
+from countermand.saga.history.load import all_steps, read_report
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import JOB
 from countermand.saga.model.types import JsonObject
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.sign_ins import BrowserSessionStore

@@ -13,7 +13,7 @@ from countermand import Call, SagaReport, SagaState, ToolRefused, compensable
 from countermand.operations import settled
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, ProbeResult
-from countermand.saga.recovery.residuals_client import latest_report
+from countermand.saga.recovery.following import latest_report
 from countermand.testing.servers import until
 from countermand.tools import call_tool
 from countermand.tools.adapters.result_serialization import UntypedResult

@@ -32,11 +32,11 @@ from countermand import (
     read_only,
 )
 from countermand.agents import plan_script_tool, run_script
+from countermand.saga.history.described_tools import tools_for
+from countermand.saga.history.load import read_report
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import bound
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
-from countermand.saga.recovery.undo_saga import tools_for
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, chain
 

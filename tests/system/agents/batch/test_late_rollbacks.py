@@ -11,10 +11,10 @@ from countermand.agents.batch.state import FailureThreshold
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.model.ids import RESIDUALS
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
+from tests.support.sagas.segments import segment_ended
 from tests.system.agents.batch.test_workflow import captured_by_saga, new_batch, orders
 
 
@@ -41,7 +41,7 @@ async def test_a_line_is_retried_only_after_its_last_undo(saga_env: DemoEnv, lin
         saga.id,
         ResidualDecision(step_no=saga.residuals[0].step_no, choice=ResidualAction.RETRY, by="ada"),
     )
-    await saga_env.client.get_workflow_handle(f"{RESIDUALS}{saga.id}").result()
+    await segment_ended(saga_env.client, saga.id)
     assert [*(await read_report(saga_env.client, batch.id)).states] == [TurnOutcome.COMPENSATED]
     assert await batch.resume(retry=True)
 

@@ -27,8 +27,9 @@ from countermand import (
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaOptions
-from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.model.tool_options import ProbeBy
+from countermand.saga.recovery.alerts import SLOW
+from countermand.saga.recovery.settle import SettleSaga
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import servers
@@ -40,6 +41,7 @@ from tests.support.models.desks import one_agent
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
+from tests.support.sagas.segments import newest_segment, segment_ended
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook
 
@@ -98,7 +100,7 @@ async def test_a_rollback_outlasts_an_outage(outage: timedelta) -> None:
         assert [left.status for left in report.residuals] == ["waiting", "retrying"]
 
         time_passes = asyncio.create_task(server.sleep(timedelta(days=1)))
-        ended = await env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}").result()
+        ended = await segment_ended(env.client, report.id)
         time_passes.cancel()
 
     assert ended.saga.state is SagaState.COMPENSATED
@@ -155,12 +157,12 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
 async def test_only_an_undo_that_is_retried_is_slow() -> None:
     async with skipping(bank := Bank(timedelta(minutes=8))) as (env, server):
         bank.pending_debit = True
-        held = env.client.get_workflow_handle(f"residuals/{(await env.run_plan(*TRANSFER)).id}")
+        held = await newest_segment(env.client, (await env.run_plan(*TRANSFER)).id)
 
         for minutes, slow in ((6, True), (20, False)):
             await server.sleep(timedelta(minutes=minutes))
             assert bool(await (await held.describe()).memo_value(SLOW, False)) is slow
-        assert (await held.query(ResidualsWorkflow.report)).saga.pending
+        assert (await held.query(SettleSaga.report)).saga.pending
 
 
 async def test_an_outage_of_25_hours_is_reported_to_every_receiver_once() -> None:
@@ -168,7 +170,7 @@ async def test_an_outage_of_25_hours_is_reported_to_every_receiver_once() -> Non
     with webhook() as steady, webhook(rejects=2) as flaky:
         async with skipping(bank, steady.url, flaky.url) as (env, server):
             report = await env.run_plan(*TRANSFER)
-            env.started.append(f"residuals/{report.id}")
+            env.started.append((await newest_segment(env.client, report.id)).id)
 
             # A sleep is one request, which times out after 30 real seconds. A day of retries can take longer.
             for _ in range(25):
@@ -211,7 +213,7 @@ async def test_a_rollback_heals_although_it_was_terminated(temporal_local: Clien
     bank = Bank(timedelta.max)
     async with served(temporal_local, world, bank.tools) as env:
         report = await env.run_plan(*TRANSFER)
-        await env.client.get_workflow_handle(f"residuals/{report.id}").terminate()
+        await (await newest_segment(env.client, report.id)).terminate()
         assert await recover(env.client, report.id)
         bank.outage = timedelta()
 

@@ -22,6 +22,7 @@ from tests.support.providers import pauses
 from tests.support.providers.pauses import REFUSED, Handle, paused_after
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.locks import queue_of
+from tests.support.sagas.segments import newest_segment
 
 pages: dict[str, str] = defaultdict(str)
 
@@ -206,9 +207,10 @@ async def test_a_saga_goes_ahead_of_a_revocation_that_waits_for_it(env: SagaEnv)
         return (await queue_of(env.client, "page:a")) == [*workflow_ids]
 
     report = await revoke(env.client, committed.id, by="test", actor="operator:test", reason="test")
-    await until(lambda: is_queue(holder.id, f"residuals/{committed.id}"))
+    revocation = await newest_segment(env.client, committed.id)
+    await until(lambda: is_queue(holder.id, revocation.id))
     holds_b.end()
-    await until(lambda: is_queue(holder.id, other.id, f"residuals/{committed.id}"))
+    await until(lambda: is_queue(holder.id, other.id, revocation.id))
     holds_a.end(fails=True)
     cause = (await other.result()).cause
 

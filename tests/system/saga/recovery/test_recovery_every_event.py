@@ -11,19 +11,17 @@ from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
 from countermand import SagaReport, SagaState
-from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
-from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather
-from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.janitor import SweepInput, sweep
+from countermand.saga.recovery.settle import SettleSaga
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, key_pattern
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.segments import has_segment, newest_segment, rolled_back
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 Begin = Callable[[DemoEnv], Awaitable[Handle]]
@@ -70,7 +68,7 @@ async def final_state_of(env: DemoEnv, saga_id: str) -> SagaState:
     if not await recover(env.client, saga_id):
         # The saga had not begun, so there is nothing to undo.
         return SagaState.COMPENSATED
-    return (await env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}").result()).state
+    return (await rolled_back(env.client, saga_id)).state
 
 
 async def terminated_after(env: DemoEnv, begin: Begin, index: int) -> tuple[str, SagaState]:
@@ -147,12 +145,10 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
             await handle.terminate(f"after event {index}")
         await recover(saga_env.client, handle.id)
 
-        async def held() -> bool:
-            return await describe_workflow(saga_env.client, f"{RESIDUALS}{handle.id}") is not None
-
-        await until(held)
-        residuals = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{handle.id}")
-        report = (await residuals.query(ResidualsWorkflow.report)).saga
+        await until(lambda: has_segment(saga_env.client, handle.id))
+        await rolled_back(saga_env.client, handle.id)
+        residuals = await newest_segment(saga_env.client, handle.id)
+        report = (await residuals.query(SettleSaga.report)).saga
         assert [residual.step_no for residual in report.residuals] == [2, 4, 5, 6, ROUTE]
 
     await asyncio.gather(*(residuals_after(index) for index in range(last - 12, last + 1, 1 if full else 8)))
@@ -263,5 +259,5 @@ async def race(env: DemoEnv) -> None:
     await until(swept)
     assert sorted(started) == sorted(terminated)
     for saga_id in terminated:
-        recovery = env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}")
-        assert (await recovery.result()).state is SagaState.COMPENSATED
+        recovery = await newest_segment(env.client, saga_id)
+        assert (await recovery.result()).saga.state is SagaState.COMPENSATED

@@ -7,8 +7,8 @@ from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
 from countermand.runtime.worker import build_worker
+from countermand.saga.recovery.revoking import NotRevocable, revocation
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.recovery.undo_saga import NotRevocable, revocation
 from countermand.saga.revocation.client import revoke
 from countermand.testing import until
 from order_desk.client import providers_at
@@ -17,6 +17,7 @@ from tests.integration.saga.recovery.test_recovery import recovered, terminated_
 from tests.support.plans import Plan, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
+from tests.support.sagas.segments import rolled_back
 from tests.support.served_tools import served
 from tests.system.saga.execution.test_healing import TRANSFER, Bank
 
@@ -50,7 +51,7 @@ async def test_a_repeated_revocation_undoes_once(saga_env: DemoEnv) -> None:
 async def test_an_order_that_was_terminated_after_its_pivot_is_not_revoked(saga_env: DemoEnv) -> None:
     terminated = await terminated_at(saga_env, "mail.send", effect="after")
     await recover(saga_env.client, terminated.id)
-    with pytest.raises(NotRevocable, match="is still running"):
+    with pytest.raises(NotRevocable, match="only a committed or kept saga"):
         await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="too early")
     assert (await recovered(saga_env, terminated.id)).state is SagaState.NEEDS_ATTENTION
 
@@ -88,7 +89,7 @@ async def test_a_saga_is_compensating_before_a_worker_begins_its_revocation(
     waiting.cancel()
     repeat = await execute()
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
-        await env.client.get_workflow_handle(f"revoke/{placed.id}").result()
+        await rolled_back(env.client, placed.id)
 
     assert (placed.state, repeat.state) == (SagaState.COMMITTED, SagaState.COMPENSATING)
     assert await world.active_effects() == []
@@ -103,6 +104,6 @@ async def test_a_revocation_says_so_if_no_worker_has_its_undos(temporal_local: C
         with pytest.raises(CountermandError, match=r"is stored, but not finished.*post"):
             await revoke(env.client, posted.id, by="ada", actor="user", reason="wrong")
     async with build_worker(env.client, task_queue=env.task_queue):
-        await env.client.get_workflow_handle(f"revoke/{posted.id}").result()
+        await rolled_back(env.client, posted.id)
 
     assert bank.reversed == ["debit"]

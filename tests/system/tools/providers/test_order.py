@@ -13,6 +13,7 @@ from tests.integration.tools.providers.conftest import connected, real_tools, sa
 from tests.support.plans import PlannedStep
 from tests.support.providers.tool_calls import a_call
 from tests.support.sagas.env import DemoEnv
+from tests.support.sagas.segments import segment_ended
 from tests.support.served_tools import check_plan
 
 __all__ = ["connected", "real_tools", "saga_env"]
@@ -97,7 +98,7 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
         report.id,
         ResidualDecision(step_no=ROUTE, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="removed"),
     )
-    await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()
+    await segment_ended(saga_env.client, report.id)
     assert await in_effect(saga_env) == [("route53", "record")]
     now = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     assert "other.example.net." in str(now.records)

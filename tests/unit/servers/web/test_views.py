@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from countermand import SagaReport, SagaState, Toolset
-from countermand.saga.history.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
 from countermand.servers.web.views import ReferencedObjectView, SagaView, empty_report, step_views

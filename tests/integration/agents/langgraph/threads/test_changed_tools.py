@@ -36,8 +36,8 @@ from countermand import (
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.saga.history.load import read_report
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.recovery.stuck import why_stuck
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError, name_index

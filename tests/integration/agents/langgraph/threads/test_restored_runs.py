@@ -16,12 +16,13 @@ from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, SagaSta
 from countermand.agents.chat.client import SessionClosed
 from countermand.saga.audit.entries import CloseEntry, SagaAuditEntries
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.history.runs import ClosedSaga, all_steps
+from countermand.saga.history.load import all_steps
+from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.records.store import append_closed
 from countermand.saga.recovery.backup_restore import behind_their_records, hold_everything
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.send import decide
 from countermand.testing import until
 from tests.support.own_graphs import GO, NO_REDIS, THREAD, Desk, Obedient, chain, settings_for
 from tests.support.sagas.resetting import reset, reset_points

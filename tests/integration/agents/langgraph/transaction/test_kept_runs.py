@@ -32,6 +32,7 @@ from countermand import (
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.saga.recovery.terminated_saga import recover
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
+from tests.support.sagas.segments import rolled_back
 
 
 @pytest.mark.real_temporal
@@ -160,7 +161,7 @@ async def test_terminating_a_resumed_run_does_not_claim_that_nothing_remains(sag
 
         await client.get_workflow_handle(paused.id).terminate()
         await recover(client, paused.id)
-        await client.get_workflow_handle(f"recover/{paused.id}").result()
+        await rolled_back(client, paused.id)
 
         assert ((await own.areport(paused.id)).state, desk.booked) == ("partly_compensated", ["seat"])
 

@@ -3,7 +3,8 @@
 from itertools import permutations
 
 from countermand import StepContext
-from countermand.saga.history.steps import RecordedStep, merge_runs
+from countermand.saga.ledger.reset_runs import merge_runs
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.types import CallOutcome
 
 

@@ -1,0 +1,36 @@
+"""The tools of an application's saga, for a process that does not have its code."""
+
+from pydantic import AliasPath, BaseModel, Field
+from temporalio.client import Client
+
+from countermand.saga.history.extract import decode
+from countermand.saga.history.runs import APPLICATION_WORKFLOWS, describe_workflow
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import Toolset, tools_of
+
+
+class _RecordedCall(BaseModel):
+    """The tool in a ``CallRequest``, whose class belongs to a higher layer."""
+
+    tool: ToolDescriptor = Field(validation_alias=AliasPath("details", "tool"))
+
+
+async def tools_for(client: Client, saga_id: str, run_id: str | None = None) -> Toolset:
+    """The tools by which to read a saga's steps: those that its history describes, or else the client's."""
+    saga = await describe_workflow(client, saga_id, run_id)
+    clients_tools = tools_of(client)
+    if saga is None or saga.workflow_type not in APPLICATION_WORKFLOWS:
+        return clients_tools
+
+    # Each call of an application arrived as an update, with a description of its tool.
+    described: dict[str, ToolSpec] = {}
+    async for event in client.get_workflow_handle(saga_id, run_id=saga.run_id).fetch_history_events():
+        update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+        if update.name != "countermand.call":
+            continue
+        request = await decode(client.data_converter, update.args, _RecordedCall)
+        tool = request.tool.as_tool()
+        described[tool.name] = tool
+    # ``recorded`` looks tools up by name, only to read and undo their steps.
+    return Toolset(recorded=lambda name: described.get(name) or clients_tools.find(name))

@@ -1,0 +1,68 @@
+"""What a new segment of a saga's ledger starts with: the whole saga, and why it has to be undone, if it has."""
+
+from datetime import datetime
+
+from pydantic import Field
+
+from countermand.saga.audit.entries import Actor
+from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaState
+from countermand.saga.model.types import ANONYMOUS, FrozenModel, Principal, SagaOptions
+
+
+class RecoveryTrigger(FrozenModel):
+    """The saga's workflow closed before the saga ended."""
+
+    closed_as: str = Field(description="The status of the saga's workflow, in lower case.")
+    found: SagaState = Field(description="The saga's state when its workflow closed.")
+    run_id: str = Field(default="", description="The newest run of the saga's workflow when its histories were read.")
+
+
+class RevocationJobRef(FrozenModel):
+    """The job of which a revocation is a part: who has asked for it, and for which sagas."""
+
+    id: str
+    requester: Actor
+    selection: str
+
+
+class RevocationTrigger(FrozenModel):
+    """Who requested the revocation of a committed saga."""
+
+    by: str = Field(description="Identifies the request: a repeated one has the same value.")
+    actor: Actor = Field(description="The person, as the audit log names people.")
+    job: RevocationJobRef | None = Field(default=None, exclude_if=lambda job: job is None)
+
+
+class Handover(FrozenModel):
+    """The input of ``SettleSaga``.
+
+    Attributes:
+        saga_id: The name under which the saga is reported, audited and recorded.
+        cause: Why the saga did not commit, or was reopened.
+        steps: Those that may still have an effect, and are not settled, are its residuals.
+        final_state: The saga's state once no residual is left; by default that of a finished rollback.
+        why: Set if the segment has to begin the rollback. ``reason`` then goes to the audit log.
+        principal: The saga's owner, if it has no step that names one.
+        started: When the saga began, if that is known.
+    """
+
+    saga_id: str
+    cause: RollbackCause | None = None
+    steps: tuple[RecordedStep, ...]
+    final_state: SagaState | None = None
+    why: RecoveryTrigger | RevocationTrigger | None = None
+    reason: str = ""
+    principal: Principal = ANONYMOUS
+    started: datetime | None = None
+    options: SagaOptions = SagaOptions()
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the saga had committed before it was undone."""
+        return self.cause is not None and self.cause.kind is CauseKind.REVOKED
+
+    @property
+    def owner(self) -> Principal:
+        """On whose behalf the saga has run."""
+        return self.steps[0].call.principal if self.steps else self.principal

@@ -1,0 +1,164 @@
+"""A step as a saga's ledger has it. This form is stored, so its field names are fixed.
+
+In a live ``SagaStep``, ``compensation`` is ``undo.status``, ``check`` is ``undo.recheck``, ``stray_attempt`` is
+``forward.has_unanswered_attempt``, and ``left_out`` is ``payload_ref``.
+"""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
+from operator import not_
+from typing import NamedTuple, Self
+
+from pydantic import Field, ValidationError
+
+from countermand.saga.model.activity_inputs import UndoEvidence, UndoRecheck
+from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.policy import Money
+from countermand.saga.model.reports import CompensationStatus, PendingStep, StepReport
+from countermand.saga.model.types import (
+    CallOutcome,
+    FrozenModel,
+    JsonObject,
+    OptionalPayloadRef,
+    OptionalSnapshot,
+    ProbeAnswer,
+    StepContext,
+    Text,
+)
+
+
+class StepName(NamedTuple):
+    """Identifies a step within its saga. After a reset, calls of two tools may have had one number."""
+
+    no: int
+    tool: str
+
+
+class RecordedStep(FrozenModel):
+    """One step as recorded in history. The outcome of a call that was in flight is ``unknown``.
+
+    If ``left_out`` is set, the step was carried without its arguments and result; the saga's histories have them.
+    """
+
+    tool: str
+    call: StepContext
+    args: JsonObject
+    outcome: CallOutcome
+    result: JsonObject | None = None
+    snapshot: OptionalSnapshot = None
+    conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
+    stray_attempt: bool = Field(default=True, description="False only if no attempt can take effect late.")
+    lost_attempt: bool = Field(
+        default=False, exclude_if=lambda lost: not lost, description="No worker has reported the end of some attempt."
+    )
+    follows_lost_attempt: bool = Field(default=False, exclude=True, description="As that, before the last attempt.")
+    partly_done: bool = Field(default=False, exclude_if=lambda partly: not partly)
+    known_part: JsonObject | None = Field(
+        default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
+    )
+    compensation: CompensationStatus = CompensationStatus.NONE
+    check: UndoRecheck | None = Field(
+        default=None, exclude_if=lambda check: check is None, description="The latest check that has begun."
+    )
+    watched_since: datetime | None = Field(
+        default=None,
+        exclude_if=lambda since: since is None,
+        description="Only handed over: a step that is read from a history is watched from the start again.",
+    )
+    undo_lands_until: datetime | None = Field(
+        default=None, exclude_if=lambda until: until is None, description="Until when an unanswered undo may land."
+    )
+    evidence: UndoEvidence = "returned"
+    vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
+    is_settled: bool = Field(default=False, exclude_if=not_, description="Its saga has ended with it as it is.")
+    is_conflict_accepted: bool = Field(default=False, exclude_if=not_)
+    is_given_up: bool = Field(default=False, exclude_if=not_)
+    undo_no: int | None = None
+    started: datetime | None = None
+    ended: datetime | None = None
+    undo_started: datetime | None = None
+    undo_ended: datetime | None = None
+    failed_undo: datetime | None = Field(
+        default=None, description="When an undo was done that the provider later reverted."
+    )
+    probe: ProbeAnswer | None = Field(
+        default=None,
+        exclude_if=lambda answer: answer is None,
+        description="What the provider said about a call without an answer.",
+    )
+    pending: PendingStep | None = Field(default=None, exclude_if=lambda pending: pending is None)
+    message: Text = ""
+    left_out: OptionalPayloadRef = None
+
+    @property
+    def no(self) -> int:
+        """The step's number, from 1."""
+        return self.call.step_no
+
+    @property
+    def name(self) -> StepName:
+        """What identifies the step within its saga."""
+        return StepName(self.no, self.tool)
+
+    @property
+    def is_left(self) -> bool:
+        """Whether an operator has decided to leave the step's effect in place."""
+        return self.is_given_up or self.is_conflict_accepted
+
+    @property
+    def is_unresolved(self) -> bool:
+        """Whether the step may have an effect that neither its saga nor an operator has chosen to keep."""
+        return self.in_effect and not self.is_settled and not self.is_left
+
+    @property
+    def in_effect(self) -> bool:
+        """Whether the call was neither refused nor undone. This can also be true of a read."""
+        return self.outcome is not CallOutcome.REFUSED and self.compensation not in {
+            CompensationStatus.DONE,
+            CompensationStatus.NOOP,
+        }
+
+    @property
+    def showed_no_change(self) -> bool:
+        """Whether the step was an update after which its object looked as before."""
+        return self.snapshot is not None and (self.snapshot.changed_nothing or self.snapshot.showed_no_change)
+
+    @property
+    def verified(self) -> bool:
+        """Whether the step is undone, and its probe no longer finds the effect."""
+        return self.evidence == "verified" and self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+
+    def changed(self, **fields: object) -> Self:
+        """Return a copy with other values for these fields."""
+        return self.model_copy(update=fields)
+
+    def reopened(self, **fields: object) -> Self:
+        """Like ``changed``, for a step whose effect turns out to need attention. What was decided about it is void."""
+        return self.changed(is_settled=False, is_conflict_accepted=False, is_given_up=False, vouched_by="", **fields)
+
+    def report(self, *, may_be_running: bool) -> StepReport:
+        """The step as a saga's report shows it."""
+        return StepReport(
+            no=self.no,
+            key=self.call.step_key,
+            agent=self.call.agent,
+            tool=self.tool,
+            # A history shows a call that is under way as unknown.
+            outcome=None if may_be_running and self.ended is None else self.outcome,
+            compensation=self.compensation,
+            undo_no=self.undo_no,
+            verified=self.verified,
+            vouched_by=self.vouched_by,
+            resends=self.call.resends,
+        )
+
+
+def amounts_by_step(steps: Iterable[RecordedStep]) -> dict[int, dict[str, Money]]:
+    """The money in the steps' results, by step number and field. It needs no tools, so any worker can replay it."""
+    amounts: dict[int, dict[str, Money]] = {}
+    for step in steps:
+        for name, value in (step.result or {}).items():
+            with suppress(ValidationError):
+                amounts.setdefault(step.no, {})[name] = Money.model_validate(value)
+    return amounts
