@@ -1,4 +1,4 @@
-"""Reads what a saga did from Temporal's histories, or from its record once they are deleted.
+"""Reads a saga's ledger from Temporal. Begin with ``load``: it finds the ``segments``, and ``extract`` reads each.
 
-May import ``audit`` and the layers below it.
+May import ``ledger`` and the layers below it.
 """

@@ -26,7 +26,7 @@ from temporalio.client import (
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6, execution_in, segments_of_0_6
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_execution
 from countermand.saga.history.temporal_queries import SAGA_STATE, listed, quoted
-from countermand.saga.model.ids import SETTLE, SagaName, SegmentId, execution_of, saga_id_of
+from countermand.saga.model.ids import SETTLE, SETTLE_TYPE, SagaName, SegmentId, execution_of, saga_id_of
 from countermand.saga.model.reports import LASTING, SagaState
 
 RUNNING = WorkflowExecutionStatus.RUNNING
@@ -227,7 +227,7 @@ async def _first_run_of(client: Client, run: WorkflowExecutionDescription) -> Wo
 
 async def _listed_segments(client: Client, prefix: str) -> list[SegmentId]:
     """The listed segments whose saga's name begins with a prefix, oldest first."""
-    runs = await listed(client, f"WorkflowId STARTS_WITH {quoted(SETTLE + prefix)}")
+    runs = await listed(client, f"WorkflowType = '{SETTLE_TYPE}' AND WorkflowId STARTS_WITH {quoted(SETTLE + prefix)}")
     return [segment for run in sorted(runs, key=lambda run: run.start_time) if (segment := SegmentId.parse(run.id))]
 
 

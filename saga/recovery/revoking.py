@@ -10,13 +10,14 @@ from temporalio.client import Client, WorkflowExecutionDescription
 
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import Ledger, current_report, load, read_ledger
+from countermand.saga.history.release_0_6 import UNDO_SAGA
 from countermand.saga.history.runs import why_gone
 from countermand.saga.history.segments import locate, published_state
 from countermand.saga.history.temporal_queries import quoted
 from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import SEGMENTS_OF_0_6, SETTLE, saga_id_of
+from countermand.saga.model.ids import SEGMENTS_OF_0_6, SETTLE, SETTLE_TYPE, saga_id_of
 from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaReport, SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, SagaOptions
@@ -46,8 +47,7 @@ async def revoke_as(
         ledger = await _require(client, saga_id, execution)
         if ledger.saga.revocation or await _start_revocation(client, ledger, why, reason):
             break
-    segments = await locate(client, *ledger.segments.name)
-    segment = segments.writer.id if segments and segments.writer else saga_id
+    segment = ledger.segments.later[-1].id if ledger.saga.revocation else str(ledger.segments.next_id)
     revoking = after_first_round(client, *ledger.segments.name)
     report = await unless_stuck(client, segment, revoking, f"the revocation of {saga_id} is stored, but not finished")
     return report or ledger.report()
@@ -94,7 +94,9 @@ async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaR
     """The current reports of those sagas whose revocation Temporal lists."""
     of_0_6 = ", ".join(quoted(f"{prefix}{saga_id}") for saga_id in saga_ids for prefix in SEGMENTS_OF_0_6)
     segments = " OR ".join(f"WorkflowId STARTS_WITH {quoted(f'{SETTLE}{saga_id}:')}" for saga_id in saga_ids)
-    continued = {saga_id_of(run.id) async for run in client.list_workflows(f"{segments} OR WorkflowId IN ({of_0_6})")}
+    # The types have an index, which the beginnings of ids may not use.
+    query = f"WorkflowType IN {(SETTLE_TYPE, UNDO_SAGA)} AND ({segments} OR WorkflowId IN ({of_0_6}))"
+    continued = {saga_id_of(run.id) async for run in client.list_workflows(query)}
     ledgers = [await load(client, saga_id) for saga_id in saga_ids if saga_id in continued]
     return [await current_report(client, ledger) for ledger in ledgers if ledger and ledger.saga.is_revoked]
 
