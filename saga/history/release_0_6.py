@@ -33,7 +33,8 @@ async def segments_of_0_6(client: Client, saga: SagaName, names: list[str]) -> l
             if earlier.run_id not in runs and (run := await describe_workflow(client, workflow_id, earlier.run_id)):
                 runs[run.run_id] = run
     of_saga = [run for run in runs.values() if await execution_in(client, run) == saga.execution]
-    return sorted(of_saga, key=lambda run: run.start_time)
+    # After a reset, an open one may be older than one that has closed.
+    return sorted(of_saga, key=lambda run: (run.close_time is None, run.start_time))
 
 
 async def execution_in(client: Client, run: WorkflowExecution) -> str | None:

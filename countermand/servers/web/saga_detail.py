@@ -1,8 +1,8 @@
 """Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis.
 
 While a saga runs, its own history has nearly all that a page shows, and Temporal reports each new event. Afterwards,
-other workflows may change it: a recovery, a revocation or its residuals. Their lengths are polled. Temporal Cloud
-bills each query, so a saga is asked for its report only after one of its histories has grown.
+later segments of its ledger may change it, as a revocation does. Their lengths are polled. Temporal Cloud bills each
+query, so a saga is asked for its report only after one of its histories has grown.
 """
 
 import asyncio
