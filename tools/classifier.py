@@ -31,6 +31,7 @@ from countermand.saga.model.errors import (
     FaultKind,
     PartlyDone,
     PresumedRefusal,
+    RequestFailed,
     ReturnedRefusal,
     ToolDeclarationError,
     ToolError,
@@ -177,6 +178,9 @@ class OutcomeClassifier:
 
     def undo_result(self, call: Call, returned: object, *, effect_is_known: bool) -> UndoResult:
         """Judge what an undo returns. It may be a collection of responses, each of which has to be a success."""
+        if isinstance(returned, Failed):
+            # Its retry gets a new key. That of several responses must not, since the others would be repeated.
+            raise RequestFailed(returned.reason)
         responses = [finished(response) for response in _responses_in(returned)]
         for response in responses:
             if response is False and effect_is_known:

@@ -21,7 +21,7 @@ from typing import Any, Union, cast, get_args, get_origin
 from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
 
-from countermand.saga.model.errors import RequestFailed, ToolError
+from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 from countermand.saga.model.types import UndoResult
@@ -107,11 +107,11 @@ class ResultSerializer:
 
 
 def finished(returned: object) -> object:
-    """Return the value unchanged, but raise ``StillPending`` for ``Pending`` and ``RequestFailed`` for ``Failed``."""
+    """Return the value unchanged, but raise ``StillPending`` for ``Pending`` and ``ToolRefused`` for ``Failed``."""
     if isinstance(returned, Pending):
         raise StillPending(returned)
     if isinstance(returned, Failed):
-        raise RequestFailed(returned.reason)
+        raise ToolRefused(returned.reason)
     return returned
 
 

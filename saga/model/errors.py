@@ -102,7 +102,7 @@ class UndoConflict(ToolRefused):
 
 
 class RequestFailed(ToolRefused):
-    """The provider says that a request which it had accepted has failed for good, without an effect."""
+    """An undo has returned ``Failed``: its request has failed for good, without an effect."""
 
 
 class NotCalled(ToolRefused):
