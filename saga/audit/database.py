@@ -147,6 +147,26 @@ class SearchTermRow(LogTables):
     started: Mapped[int] = mapped_column(BigInteger)
 
 
+class WordRow(LogTables):
+    """One entry of the index of words: a record, and the keyed digest of a word in it. No receipt signs it."""
+
+    __tablename__ = "saga_words"
+    __table_args__ = (Index("saga_words_by_time", "word", "started"), {"sqlite_with_rowid": False})
+
+    record: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    word: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    started: Mapped[int] = mapped_column(BigInteger)
+
+
+class WordIndexRow(LogTables):
+    """The one row of that index: it has the versions before ``next_leaf``. Its digests' ``key`` is in an envelope."""
+
+    __tablename__ = "word_index"
+
+    next_leaf: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    key: Mapped[bytes] = mapped_column(LargeBinary)
+
+
 class OncePerClaimRow(LogTables):
     """The step that last claimed a business action (``once_per``). The row expires with its saga's record.
 
@@ -318,12 +338,13 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=5)
+LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=6)
 SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=5)
 
 SEALED_RECORDS = (
     RecordVersionRow.line,
     RecordVersionRow.body,
+    WordIndexRow.key,
     OncePerClaimRow.step,
     DailyTotalRow.total,
     JobRow.body,

@@ -57,6 +57,8 @@ HARMLESS = {
 TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins", "jobs", "job_items"}
 
 UNSIGNED = {
+    "saga_words",
+    "word_index",
     "saga_locks",
     "saga_hidden_effects",
     "daily_totals",
