@@ -147,7 +147,7 @@ services:
     command: [admin, setup]
     depends_on:
       temporal-namespace: {condition: service_completed_successfully}
-    secrets: [COUNTERMAND_AUDIT_KEY, COUNTERMAND_PAYLOAD_KEY]
+    secrets: [COUNTERMAND_AUDIT_DATABASE, COUNTERMAND_AUDIT_KEY, COUNTERMAND_AUDIT_SALTS, COUNTERMAND_PAYLOAD_KEY]
     volumes: ["countermand:/var/lib/countermand"]
 
   worker:

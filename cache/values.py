@@ -5,7 +5,7 @@ import hashlib
 from functools import cached_property
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, JsonValue, TypeAdapter
+from pydantic import AliasChoices, Field, JsonValue, TypeAdapter
 
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.types import FrozenModel, JsonObject
@@ -63,7 +63,10 @@ class SessionContext(VersionedValue):
 
     messages: tuple[JsonObject, ...]
     state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
-    private_state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
+    # Before 0.6 it was named ``carried``. A context is found by the digest of its bytes, so it can't be rewritten.
+    private_state: JsonObject = Field(
+        default={}, exclude_if=lambda state: not state, validation_alias=AliasChoices("private_state", "carried")
+    )
 
     @property
     def ref(self) -> ContextRef:

@@ -239,6 +239,7 @@ class ChatClient:
             content=message.content,
             sender=Principal(user=message.by, tenant=self.tenant),
             edit=message.edit,
+            former_id=digest([message.by, idempotency_key])[-32:] if idempotency_key else "",
         )
         await conversations_of(self.client).write_message(ref.id, ref.sender, message)
 

@@ -10,7 +10,7 @@ from pydantic import Field, SkipValidation
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
+from countermand.saga.model.types import ID_PATTERN, Principal, StoredModel
 from countermand.saga.workflows.messages import RollbackMode
 
 RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|idempotency_key|__.*")
@@ -20,7 +20,7 @@ _USER = "{user}"
 _TENANT = "{tenant}"
 
 
-class ServedGraph(FrozenModel):
+class ServedGraph(StoredModel):
     """A graph that workers run, with the rules that a saga needs before the graph starts; see ``Countermand.serve``.
 
     Attributes:

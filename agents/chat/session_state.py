@@ -4,6 +4,7 @@ import re
 import uuid
 from datetime import datetime, timedelta
 from enum import StrEnum
+from operator import not_
 from typing import Annotated
 
 from pydantic import AfterValidator, Field
@@ -100,6 +101,7 @@ class MessageRef(FrozenModel):
         id: Where the message is stored. Unlike ``turn_id``, it differs each time that a message is sent.
         content: The message's digest.
         cancel_reason: Why its turn was cancelled; empty if it was not.
+        former_id: The ``turn_id`` that 0.4 and 0.5 have derived from the same idempotency key.
     """
 
     id: str
@@ -108,6 +110,7 @@ class MessageRef(FrozenModel):
     sender: Principal
     edit: MessageEditRequest | None = None
     cancel_reason: str = ""
+    former_id: str = Field(default="", exclude_if=not_)
 
 
 class AcceptedTurn(FrozenModel):

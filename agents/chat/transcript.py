@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Self
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage
-from pydantic import Field
+from pydantic import AliasChoices, Field
 from pydantic_core import to_json
 
 from countermand.agents.chat.session_state import (
@@ -56,7 +56,10 @@ class _NextTurnState(FrozenModel):
     said: int = 0
     thread: ThreadState = ThreadState()
     seen: SessionPolicyState = Field(default_factory=SessionPolicyState)
-    remaining_tools: tuple[str, ...] = ()
+    # In the contexts of 0.4, it is named ``asked_tools``.
+    remaining_tools: tuple[str, ...] = Field(
+        default=(), validation_alias=AliasChoices("remaining_tools", "asked_tools")
+    )
 
 
 @dataclass(frozen=True)

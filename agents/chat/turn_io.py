@@ -34,7 +34,7 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import FrozenModel, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import FrozenModel, JsonObject, Principal, SagaOptions, StoredModel
 from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.policy.limits import SessionPolicyState
@@ -122,7 +122,7 @@ class TurnInput(FrozenModel):
 # The result of a turn, and the text that reports a rollback to its user.
 
 
-class TurnResult(FrozenModel):
+class TurnResult(StoredModel):
     """The result of one user message. Read ``ending`` for the outcome, and ``text`` for the answer.
 
     Attributes:

@@ -55,7 +55,7 @@ def open_records(settings: Settings) -> SagaRecordStore:
 
     return SagaRecordStore(
         database,
-        partial(_trusted_keys, settings.state_folder),
+        partial(keys_trusted_in, settings.state_folder),
         timedelta(days=settings.record_days),
         WatermarkStore(settings.state_folder),
     )
@@ -76,7 +76,7 @@ def open_checkpoints(settings: Settings) -> "SqlCheckpointer":
     )
 
 
-def _trusted_keys(folder: Path) -> Keyring:
+def keys_trusted_in(folder: Path) -> Keyring:
     """Return the keys whose receipts a client trusts: the folder's keyring, and the signing key if there is one."""
     signer = None
     # Only workers need the signing key, so a client may well lack it.

@@ -38,6 +38,7 @@ from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
     bounded_gather,
     if_found,
+    if_replayable,
     owner_in,
     owner_query,
     wait_until_lists_are_current,
@@ -216,7 +217,7 @@ async def _ids_of_turns(client: Client, store: ConversationStore, sessions: set[
         ids.update(turn_id_of(session, turn) for turn in range(1, await store.count_turns(session) + 1))
         handle = client.get_workflow_handle(session)
         try:
-            status = await if_found(handle.query(ChatSession.status))
+            status = await if_replayable(handle, handle.query(ChatSession.status))
         except RPCError as error:
             raise ErasureRefused(
                 f"no worker responds for the conversation {session}, so nothing was erased: start your application, "

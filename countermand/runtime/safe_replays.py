@@ -20,6 +20,8 @@ update before the result. A later replay separates them, but only if the task's 
 
 So such a task gets a marker as its first event. Every replay then merges the tasks as that worker has. This misses a
 worker that still has the workflow in its cache, but has not run the first of the two tasks.
+
+The runner also holds the workflows of Countermand 0.4 and 0.5, which today's code would continue wrongly.
 """
 
 import dataclasses
@@ -42,13 +44,20 @@ from countermand.runtime.temporal_internals import (
     Completion,
     accepts_update,
     evict_workflow,
+    failed_task,
     has_recorded_marker,
     is_direct_query,
     is_query,
     prepend_marker,
 )
+from countermand.saga.model.earlier_releases import is_from_before_0_6
 
 _EVICT = "countermand.evict_workflow"
+
+_HELD = (
+    "Countermand 0.4 or 0.5 has started this workflow, so this release holds it unchanged: if it is still running, let "
+    "a worker of that release finish it (see docs/compatibility.md)"
+)
 
 _FIRST_TASK_STARTED = 3
 """The history's length when a new workflow's first task starts."""
@@ -99,6 +108,7 @@ class _WatchedWorkflow:
     def __init__(self, inner: WorkflowInstance, details: WorkflowInstanceDetails) -> None:
         self._inner = inner
         self._details = details
+        self._is_held = is_from_before_0_6(details.info.typed_search_attributes)
         # The history's length at the last task that this worker has run, unless events were replayed since.
         self._length_at_task: int | None = None
 
@@ -107,6 +117,9 @@ class _WatchedWorkflow:
 
     def activate(self, activation: Activation) -> Completion:
         """Run the workflow's code for a batch of events, or answer a query."""
+        if self._is_held:
+            # Temporal retries a failed task, so the workflow waits unchanged for another worker.
+            return failed_task(_HELD)
         if is_query(activation):
             if is_direct_query(activation) and activation.history_length != self._length_at_task:
                 self._details.extern_functions[_EVICT](activation.run_id)

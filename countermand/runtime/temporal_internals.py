@@ -81,6 +81,13 @@ def accepts_update(completion: Completion) -> bool:
     return any(command.update_response.HasField("accepted") for command in completion.successful.commands)
 
 
+def failed_task(message: str) -> Completion:
+    """Fail a task or a query. Unlike an exception, this logs no traceback, and leaves the message readable."""
+    completion = Completion()
+    completion.failed.failure.message = message
+    return completion
+
+
 def prepend_marker(completion: Completion, name: str) -> None:
     """Put the marker of a deprecated patch ahead of a completion's commands. A replay passes over such a marker.
 

@@ -29,7 +29,7 @@ from countermand.saga.client.engine import ClientEngine
 from countermand.saga.client.workflow_handle import SagaWorkflowHandle
 from countermand.saga.history.restore_markers import STOPPED, was_held
 from countermand.saga.history.runs import APPLICATION_SAGA
-from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.history.temporal_queries import if_found, if_replayable
 from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.reports import (
     LASTING,
@@ -220,7 +220,9 @@ class SagaClient:
 
     async def progress(self) -> ResumeState | None:
         """Query the saga's progress without taking it over. Returns None if the saga does not exist."""
-        return await self._request(lambda workflow: if_found(workflow.handle.query(ApplicationSaga.progress)))
+        return await self._request(
+            lambda workflow: if_replayable(workflow.handle, workflow.handle.query(ApplicationSaga.progress))
+        )
 
     async def progress_if_awaiting_message(self) -> ResumeState | None:
         """The progress of a ``keep_open`` saga that waits for its thread's next message; None for any other saga."""

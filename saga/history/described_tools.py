@@ -30,7 +30,8 @@ async def tools_for(client: Client, saga_id: str, run_id: str | None = None) -> 
         if update.name != "countermand.call":
             continue
         request = await decode(client.data_converter, update.args, _RecordedCall)
-        tool = request.tool.as_tool()
-        described[tool.name] = tool
+        if request.tool.is_readable:
+            tool = request.tool.as_tool()
+            described[tool.name] = tool
     # ``recorded`` looks tools up by name, only to read and undo their steps.
     return Toolset(recorded=lambda name: described.get(name) or clients_tools.find(name))

@@ -49,6 +49,7 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.default_timeouts import APPEND
+from countermand.saga.model.earlier_releases import tool_of
 from countermand.saga.model.pending import COMPLETE, ValidatedCompletion, step_of
 from countermand.saga.model.sizes import truncated
 
@@ -125,9 +126,10 @@ class _HistoryReader:
             no = int(step_id["no"])
             if step_id["undo"]:
                 undo = await decode(self._converter, task.input, UndoInput)
-                sent = UndoSent(self._now, StepName(no, undo.tool), undo)
+                sent = UndoSent(self._now, StepName(no, tool_of(undo.tool, undo.call)), undo)
             else:
-                sent = CallSent(self._now, StepName(no, kind), await decode(self._converter, task.input, StepInput))
+                call = await decode(self._converter, task.input, StepInput)
+                sent = CallSent(self._now, StepName(no, tool_of(kind, call.call)), call)
             self._names[no] = sent.step
             self._running[event.event_id] = sent
             self._events.append(sent)

@@ -26,6 +26,7 @@ from temporalio.client import (
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6, execution_in, segments_of_0_6
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_execution
 from countermand.saga.history.temporal_queries import SAGA_STATE, listed, quoted
+from countermand.saga.model.earlier_releases import queue_of_run
 from countermand.saga.model.ids import SETTLE, SETTLE_TYPE, SagaName, SegmentId, execution_of, saga_id_of
 from countermand.saga.model.reports import LASTING, SagaState
 
@@ -87,7 +88,9 @@ class Segments:
     @property
     def task_queue(self) -> str:
         """The task queue of the saga's workers; empty if nothing is known of the saga."""
-        origin = self.own or self.record or self.writer
+        if self.own is not None:
+            return queue_of_run(self.own.task_queue, self.own.parent_id)
+        origin = self.record or self.writer
         return origin.task_queue if origin else ""
 
     @property

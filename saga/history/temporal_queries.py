@@ -5,19 +5,26 @@ import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from temporalio import workflow
 from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
-from temporalio.client import Client, RPCTimeoutOrCancelledError, WorkflowExecution
+from temporalio.client import (
+    Client,
+    RPCTimeoutOrCancelledError,
+    WorkflowExecution,
+    WorkflowHandle,
+    WorkflowQueryFailedError,
+)
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.backoff import Backoff
+from countermand.saga.model.earlier_releases import is_from_before_0_6
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
@@ -44,6 +51,17 @@ async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
         return await request
     except RPCError as error:
         if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return None
+
+
+async def if_replayable(handle: WorkflowHandle[Any, Any], query: Awaitable[ResultT]) -> ResultT | None:
+    """Like ``if_found``, for a query. A closed workflow of 0.4 or 0.5 can't answer, and so counts as expired."""
+    try:
+        return await if_found(query)
+    except WorkflowQueryFailedError:
+        run = await handle.describe()
+        if run.close_time is None or not is_from_before_0_6(run.typed_search_attributes):
             raise
         return None
 

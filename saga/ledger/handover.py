@@ -7,10 +7,10 @@ from pydantic import Field
 from countermand.saga.audit.entries import Actor
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import CauseKind, RollbackCause, SagaState
-from countermand.saga.model.types import ANONYMOUS, FrozenModel, Principal, SagaOptions
+from countermand.saga.model.types import ANONYMOUS, FrozenModel, Principal, SagaOptions, StoredModel
 
 
-class RecoveryTrigger(FrozenModel):
+class RecoveryTrigger(StoredModel):
     """The saga's workflow closed before the saga ended."""
 
     closed_as: str = Field(description="The status of the saga's workflow, in lower case.")

@@ -10,10 +10,11 @@ from datetime import datetime
 from operator import not_
 from typing import NamedTuple, Self
 
-from pydantic import Field, ValidationError
+from pydantic import Field, ValidationError, model_validator
 
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoRecheck
 from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.earlier_releases import tool_of
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CompensationStatus, PendingStep, StepReport
 from countermand.saga.model.types import (
@@ -90,6 +91,11 @@ class RecordedStep(FrozenModel):
     pending: PendingStep | None = Field(default=None, exclude_if=lambda pending: pending is None)
     message: Text = ""
     left_out: OptionalPayloadRef = None
+
+    @model_validator(mode="after")
+    def _with_todays_name(self) -> Self:
+        tool = tool_of(self.tool, self.call)
+        return self if tool == self.tool else self.changed(tool=tool)
 
     @property
     def no(self) -> int:

@@ -24,6 +24,7 @@ from countermand.saga.model.types import (
     OptionalSnapshot,
     ProbeAnswer,
     StepContext,
+    StoredModel,
     Text,
     UndoResult,
 )
@@ -147,7 +148,7 @@ class CallFailure(FrozenModel):
         return self.outcome is CallOutcome.UNKNOWN and self.kind is not CauseKind.LIMIT
 
 
-class StepOutput(FrozenModel):
+class StepOutput(StoredModel):
     """The response to a forward call."""
 
     result: JsonObject | None

@@ -11,6 +11,7 @@ All keys of a step differ only in their kind and their check value. The check va
 that precedes it, which tells the key from another system's UUID. It is no signature: anyone can compute it.
 
 A test may call a tool with any text as its key. A key that is derived from such a text is that text with a suffix.
+Countermand 0.4 sent such keys too: the step's id. Its providers know only those, so they are parsed like the others.
 """
 
 import re
@@ -24,6 +25,8 @@ _UUID = re.compile(
     r"(?P<step>(?P<execution>[0-9a-f]{8})-(?P<saga>[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3})-(?P<no>[0-9a-f]{3}))"
     r"(?P<kind>[0-3])[0-9a-f]{8}"
 )
+
+_STEP_ID = re.compile(r"(?P<call>(?P<saga>.+):(?P<execution>[0-9a-f]{8}):(?P<no>[1-9][0-9]*))(:undo.*)?")
 
 
 class _KeyKind(StrEnum):
@@ -106,7 +109,7 @@ def derive_key(key: str, purpose: str) -> str:
 def of_same_step(key: str, call_key: str) -> bool:
     """Whether a key is a call's own, that of its undo, or derived from either."""
     parts = _UUID.fullmatch(call_key)
-    return parts is not None and key.startswith(parts["step"])
+    return f"{key}:".startswith(parts["step"] if parts else f"{call_key}:")
 
 
 def parse_call_key(key: str) -> ParsedKey | None:
@@ -122,7 +125,8 @@ def parse_key(key: str) -> ParsedKey | None:
     """
     parts = _UUID.fullmatch(key)
     if parts is None:
-        return None
+        step = _STEP_ID.fullmatch(key)
+        return step and ParsedKey(saga_digest(step["saga"]), step["execution"], int(step["no"]), step["call"])
     call_key = _key(parts["step"], _KeyKind.CALL)
     step_no = int(parts["no"], 16)
     is_call_or_undo = key == call_key or parts["kind"] == _KeyKind.UNDO

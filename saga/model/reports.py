@@ -9,7 +9,7 @@ from pydantic import Field
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.exception_formatting import as_time, without_detail, without_json
 from countermand.saga.model.policy import Money
-from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Sender, StepContext, Text
+from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Sender, StepContext, StoredModel, Text
 
 
 class CompensationStatus(StrEnum):
@@ -397,7 +397,7 @@ class ReplacedCall(FrozenModel):
         return f"{self.replaced_by} replaces {self.refused}, which was refused: {self.reason}"
 
 
-class SagaReport(FrozenModel):
+class SagaReport(StoredModel):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
     Attributes:

@@ -8,8 +8,8 @@ from pydantic import RootModel, TypeAdapter
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     EffectKind,
-    FrozenModel,
     JsonObject,
+    StoredModel,
 )
 
 AnyObject = RootModel[JsonObject]
@@ -25,12 +25,17 @@ NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
 """How ``describe_undo`` describes an irreversible tool."""
 
 
-class ToolDescriptor(FrozenModel):
+class ToolDescriptor(StoredModel):
     """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does."""
 
     options: JsonObject
     functions: tuple[str, ...]
     undo: str
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether this release knows all its options. Another one may have written it."""
+        return self.options.keys() <= _ADAPTERS.keys()
 
     def as_tool(self) -> ToolSpec:
         """Build a ``ToolSpec`` with stub functions, for a workflow, which only schedules them by name."""

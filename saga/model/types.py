@@ -45,6 +45,12 @@ class FrozenModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
+class StoredModel(FrozenModel):
+    """A model whose stored values may have fields that a later release has removed. It ignores those."""
+
+    model_config = ConfigDict(extra="ignore")
+
+
 class EffectKind(StrEnum):
     """What a tool does to the world.
 
@@ -145,7 +151,7 @@ RETRANSMISSION_TIME = timedelta(minutes=2)
 _RetransmissionTime = Annotated[timedelta, Field(ge=timedelta(), exclude_if=lambda time: time == RETRANSMISSION_TIME)]
 
 
-class StepContext(FrozenModel):
+class StepContext(StoredModel):
     """The context of one call to a tool, its undo or its probe.
 
     ``key`` is the idempotency key to send to the provider, a UUID. An undo has a key of its own, and finds the call's

@@ -21,7 +21,7 @@ from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, StoredModel
 from countermand.saga.policy.calls import ValidatedCall
 from countermand.saga.policy.taint import SourcedText, names_target, newest, untrusted_values
 
@@ -358,7 +358,7 @@ def why_incomplete(policy: Policy, in_effect: Collection[str]) -> RollbackCause 
 # What the policy remembers from one saga of a session to the next.
 
 
-class SessionPolicyState(FrozenModel):
+class SessionPolicyState(StoredModel):
     """What a session has done and seen so far.
 
     Attributes:

@@ -37,6 +37,7 @@ from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sa
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Ownership, Scope
 from countermand.saga.model.default_timeouts import APPEND
+from countermand.saga.model.earlier_releases import queue_of_record
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import BATCH_QUEUE, StepId
@@ -436,6 +437,7 @@ def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:
     ordered_steps = tuple(steps[key] for key in sorted(steps))
 
     original = {field: getattr(versions[0], field) for field in _FROM_FIRST_VERSION}
+    original["task_queue"] = queue_of_record(versions[0].task_queue, versions[0].first_call)
     return versions[-1].model_copy(update={**original, "steps": ordered_steps})
 
 

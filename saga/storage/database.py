@@ -19,7 +19,8 @@ from countermand._files import make_private_folder
 from countermand._imports import install_command
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.masking import without_password
-from countermand.saga.storage.schema import SchemaMismatch, VersionedSchema
+from countermand.saga.storage.copies import delete_copies
+from countermand.saga.storage.schema import SchemaMismatch, UpgradeRequired, VersionedSchema
 
 _WRITE = "countermand_write"
 """The execution option by which a write transaction tells ``_begin_sqlite`` what it is."""
@@ -41,24 +42,41 @@ def open_database(where: str | Path, schema: VersionedSchema, *, create: bool) -
         AuditError: The URL is invalid, the file does not exist and ``create`` is false, the database is unreachable,
             or its tables have another version.
     """
+    engine = open_unchecked(where, create=create)
+    try:
+        _open_tables(engine, schema, create=create)
+    except (SQLAlchemyError, SchemaMismatch) as error:
+        engine.dispose()
+        raise AuditError(f"{_shown(_url_of(where))}: cannot be opened: {_first_line(error)}") from error
+    return engine
+
+
+def open_unchecked(where: str | Path, *, create: bool = False) -> Engine:
+    """Open a database whatever tables it has, as an upgrade must. Raises ``AuditError``."""
     url = _url_of(where)
     if url.get_backend_name() == "sqlite":
         _prepare_file(Path(url.database or ""), create=create)
 
     name = _shown(url)
     try:
-        engine = _create_engine(url)
+        return _create_engine(url)
     except ImportError as error:
         raise AuditError(f"{name}: the database driver is missing: {install_command('postgres')}") from error
     except SQLAlchemyError as error:
         raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
 
+
+def needs_upgrade(where: str | Path, schema: VersionedSchema) -> bool:
+    """Whether a database needs ``admin setup``. If not, an existing one gets its migrations. Raises ``AuditError``."""
+    if is_missing_file(where):
+        return False
     try:
-        _open_tables(engine, schema, create=create)
-    except (SQLAlchemyError, SchemaMismatch) as error:
-        engine.dispose()
-        raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
-    return engine
+        open_database(where, schema, create=True).dispose()
+    except AuditError as error:
+        if isinstance(error.__cause__, UpgradeRequired):
+            return True
+        raise
+    return False
 
 
 def is_missing_file(where: str | Path) -> bool:
@@ -157,8 +175,9 @@ def reading(engine: Engine) -> Generator[Connection]:
 
 
 def truncate_journal(engine: Engine) -> None:
-    """Remove deleted rows from the disk: SQLite's write-ahead log still contains their pages."""
+    """Remove deleted rows from the disk: SQLite's write-ahead log still has them, as may a migration's copy."""
     if engine.dialect.name == "sqlite":
+        delete_copies(engine)
         with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)")
 

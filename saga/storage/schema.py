@@ -10,15 +10,21 @@ from pathlib import Path
 from sqlalchemy import Column, Connection, MetaData, String, Table, insert, inspect, select
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.storage.copies import copy_file
 
 MIGRATIONS = Path(__file__).parent / "migrations"
 
-_FIRST_VERSION = 5
-"""The number of each schema's first migration. Earlier releases and development versions have the lower ones."""
+UNFINISHED = "-unfinished"
+"""Follows the version while ``admin setup`` brings data into the tables. No worker of any release starts meanwhile."""
+
+_FIRST_WITH_ALL_DATA = 5
+"""Before this version, Temporal had some of the data, so a migration of the tables is not enough."""
+
+_NEVER_RELEASED = "4"
 
 _TOO_OLD = (
-    "it is from before Countermand 0.6, and was left unchanged: finish its sagas with that version, and then move the "
-    "state folder away; on your own servers, use new databases and a new namespace"
+    "it is from before Countermand 0.4, or from a development version, and was left unchanged: finish its sagas with "
+    "that version, and then move the state folder away; on your own servers, use new databases and a new namespace"
 )
 
 _migrating = threading.Lock()
@@ -27,6 +33,10 @@ _migrating = threading.Lock()
 
 class SchemaMismatch(CountermandError):
     """A database has another version of Countermand's tables than this program needs."""
+
+
+class UpgradeRequired(SchemaMismatch):
+    """A database needs ``admin setup`` before this program can use it."""
 
 
 class VersionedSchema:
@@ -49,18 +59,19 @@ class VersionedSchema:
 
     def prepare(self, connection: Connection) -> None:
         """Create the tables, or migrate them. Call it in a transaction. Raises ``SchemaMismatch``."""
-        stored = self._stored_version(connection)
+        stored = self._usable_version(connection)
         if stored is None:
             # A new database skips the migrations, since Alembic takes longer to import than a short script runs.
             self.version_table.create(connection)
             connection.execute(insert(self.version_table).values(version_num=str(self.version)))
         elif stored < self.version:
+            copy_file(connection, str(stored))
             self.migrate(connection)
         self.tables.create_all(connection)
 
     def check(self, connection: Connection) -> None:
         """Raise ``SchemaMismatch`` unless the tables have this version, or do not exist yet."""
-        stored = self._stored_version(connection)
+        stored = self._usable_version(connection)
         if stored is not None and stored < self.version:
             raise SchemaMismatch(
                 f"its tables have version {stored}, and this program needs {self.version}: start a worker of this "
@@ -80,7 +91,7 @@ class VersionedSchema:
         with _migrating:
             command.upgrade(config, str(self.version))
 
-    def _stored_version(self, connection: Connection) -> int | None:
+    def stored_version(self, connection: Connection) -> str | None:
         """The version in the database; None if it has no tables. Raises ``SchemaMismatch`` if no migration helps."""
         existing = self.tables.tables.keys() & set(inspect(connection).get_table_names())
         if not existing:
@@ -89,12 +100,25 @@ class VersionedSchema:
             raise SchemaMismatch(_TOO_OLD)
 
         stored: str = connection.execute(select(self.version_table)).scalar_one()
-        if not stored.isdecimal() or int(stored) > self.version:
+        number = stored.removesuffix(UNFINISHED)
+        if not number.isdecimal() or int(number) > self.version:
             raise SchemaMismatch(
                 f"its tables have version {stored}, and this program knows only {self.version}: upgrade Countermand"
             )
-        if int(stored) < _FIRST_VERSION:
+        if stored == _NEVER_RELEASED:
             raise SchemaMismatch(_TOO_OLD)
+        return stored
+
+    def _usable_version(self, connection: Connection) -> int | None:
+        """As ``stored_version``, but raises ``UpgradeRequired`` if a migration of the tables is not enough."""
+        stored = self.stored_version(connection)
+        if stored is None:
+            return None
+        if stored.endswith(UNFINISHED) or int(stored) < _FIRST_WITH_ALL_DATA:
+            raise UpgradeRequired(
+                "it is from Countermand 0.4 or 0.5, and its upgrade has not finished: stop all workers, and run "
+                "'countermand admin setup', or on embedded servers 'countermand up'"
+            )
         return int(stored)
 
 

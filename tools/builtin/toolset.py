@@ -21,6 +21,7 @@ from countermand.saga.history.segments import read_state
 from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
+from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext
@@ -32,6 +33,7 @@ from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.send import after_first_round
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
+from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/t)(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``. With ``keep_open``, that is its first turn."""
@@ -197,11 +199,16 @@ def _revoked(report: SagaReport) -> RevokeTransactionResult:
     return RevokeTransactionResult(saga_id=report.id, state=report.state, left=left)
 
 
+_PLAN_SCRIPT_OF_0_4 = ToolDescriptor(
+    options={"name": RUN_PLAN_SCRIPT, "effect": "read"}, functions=(), undo=""
+).as_tool()
+"""Release 0.4 recorded the start of a plan script as a step. A revocation needs the tool of every step."""
+
 BUILTIN = Toolset(
     revoke_transaction,
     reserve_limit,
     run_script,
     # After a restore from a backup, a rollback has a placeholder step for what its saga may have done since the backup.
     # ``recorded`` lets a worker find that step's tool, which no workflow can call.
-    recorded={AFTER_BACKUP.name: AFTER_BACKUP}.get,
+    recorded={AFTER_BACKUP.name: AFTER_BACKUP, RUN_PLAN_SCRIPT: _PLAN_SCRIPT_OF_0_4}.get,
 )

@@ -178,6 +178,7 @@ class ChatSession:
     @workflow.update(name="countermand.say")
     def say(self, message: MessageRef) -> AcceptedTurn:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
+        message = self._as_known(message)
         is_new = self._is_new(message)
         if is_new:
             self._accepted.append(_AcceptedMessage(message.turn_id, message.content))
@@ -195,6 +196,11 @@ class ChatSession:
         self._rolled_back.intersection_update(self._kept_turns)
         self._open_saga = None
 
+    def _as_known(self, message: MessageRef) -> MessageRef:
+        """A message under the id that it had before an upgrade, if it was first sent then."""
+        is_known = message.former_id in self._turn_by_id
+        return message.model_copy(update={"turn_id": message.former_id}) if is_known else message
+
     def _is_new(self, message: MessageRef) -> bool:
         """Whether a message needs a turn. A repeat needs one only if its earlier turn was rolled back."""
         earlier_turn = self._turn_by_id.get(message.turn_id)
@@ -207,6 +213,7 @@ class ChatSession:
             raise ApplicationError("it belongs to another user: start a new one", type=NOT_OWNER)
         if self._closed or _is_cancelled():
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
+        message = self._as_known(message)
         earlier_turn = self._turn_by_id.get(message.turn_id)
         if earlier_turn is not None and self._accepted[earlier_turn - 1].content != message.content:
             raise ApplicationError("its id was used for another message", type=KEY_REUSED)

@@ -5,6 +5,7 @@ import os
 import secrets
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Annotated
 
 from cyclopts import App, Parameter
@@ -35,6 +36,7 @@ from countermand.runtime.client import connect
 from countermand.runtime.databases import open_audit_log, open_checkpoints, salts_location
 from countermand.runtime.doctor.checks import DoctorFinding, DoctorStatus, diagnose, from_message
 from countermand.runtime.doctor.facts import LocalReleaseFacts, collect
+from countermand.runtime.earlier_releases.upgrade import is_due, upgrade_data
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.servers import temporal_alone
 from countermand.runtime.restored_conversations import close_conversations
@@ -87,7 +89,8 @@ class SetupResult(FrozenModel):
 async def setup(*, json_output: Json = False) -> int:
     """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
 
-    It also trusts the first COUNTERMAND_AUDIT_KEY. The command can be repeated safely.
+    It also migrates the data of earlier releases, and trusts the first COUNTERMAND_AUDIT_KEY. The command can be
+    repeated safely.
 
     Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand admin setup
     """
@@ -97,7 +100,10 @@ async def setup(*, json_output: Json = False) -> int:
             "embedded servers need no setup: set COUNTERMAND_TEMPORAL_HOST to your Temporal server", USAGE
         )
     async with use_servers(settings) as endpoints:
-        ready = await _prepare(await connect(endpoints, settings=settings), endpoints.task_queue)
+        client = await connect(endpoints, settings=settings)
+        if await asyncio.to_thread(is_due, settings):
+            await upgrade_data(client, settings, configured_tools(settings), partial(stderr().print, soft_wrap=True))
+        ready = await _prepare(client, endpoints.task_queue)
     _trust_first_audit_key(settings)
 
     if json_output:

@@ -125,9 +125,7 @@ class EmbeddedServer:
         deadline = asyncio.get_running_loop().time() + START_DEADLINE
         while asyncio.get_running_loop().time() < deadline:
             if self.process is None or self.process.returncode is not None:
-                lines = self.output().strip().splitlines()
-                last_line = lines[-1][:300] if lines else "no output"
-                raise EmbeddedServerError(f"{self.name} exited on start: {last_line} (log: {self.log})")
+                raise EmbeddedServerError(f"{self.name} exited on start: {self.last_line()[:300]} (log: {self.log})")
             with suppress(Exception):
                 if await self.healthy():
                     return
@@ -151,6 +149,10 @@ class EmbeddedServer:
         with self.log.open("rb") as log:
             log.seek(self.log_start)
             return log.read().decode(errors="replace")
+
+    def last_line(self) -> str:
+        """The end of that output, which usually says why the server has exited."""
+        return self.output().strip().rpartition("\n")[2] or "no output"
 
 
 @contextmanager
@@ -326,22 +328,33 @@ def temporal(settings: Settings, ports: ServerPorts, folder: Path) -> EmbeddedSe
     return EmbeddedServer("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
 
 
-def check_folder_version(folder: Path) -> None:
-    """Raise ``EmbeddedServerError`` unless this release can use a state folder, as its audit log shows.
+def is_outdated(settings: Settings) -> bool:
+    """Whether a state folder needs ``upgrade``. Raises ``EmbeddedServerError`` if this release can't use it at all.
 
     A worker would notice too late: Temporal changes its own database as soon as it starts, and fires overdue timers.
     """
-    from countermand.saga.audit.database import LOG_SCHEMA  # noqa: PLC0415 - SQLAlchemy would slow every import
-    from countermand.saga.audit.log import LOG_FILE  # noqa: PLC0415
-    from countermand.saga.storage.database import open_database  # noqa: PLC0415
+    from countermand.runtime.databases import log_location  # noqa: PLC0415 - SQLAlchemy would slow every import
+    from countermand.saga.audit.database import LOG_SCHEMA  # noqa: PLC0415
+    from countermand.saga.storage.database import needs_upgrade  # noqa: PLC0415
 
-    if not (folder / LOG_FILE).exists():
-        return
     try:
-        # Without ``create``, tables that only need a migration would be refused too.
-        open_database(folder / LOG_FILE, LOG_SCHEMA, create=True).dispose()
+        return needs_upgrade(log_location(settings), LOG_SCHEMA)
     except AuditError as error:
         raise EmbeddedServerError(str(error)) from error
+
+
+async def upgrade(settings: Settings, endpoints: ServerEndpoints, group: int) -> None:
+    """Run ``admin setup`` for the embedded servers. Raises ``EmbeddedServerError`` with the reason if it fails."""
+
+    async def has_succeeded() -> bool:
+        return setup.process is not None and await setup.process.wait() == 0
+
+    log = settings.state_folder / "logs" / "upgrade.log"
+    environment = _environment_of_client(settings, endpoints)
+    setup = EmbeddedServer("the upgrade", [*_COUNTERMAND, "admin", "setup"], has_succeeded, log, environment)
+    await setup.start(group)
+    if not await has_succeeded():
+        raise EmbeddedServerError(f"{setup.last_line().removeprefix('error: ')} (log: {log})")
 
 
 @asynccontextmanager
@@ -358,7 +371,8 @@ async def temporal_alone(settings: Settings) -> AsyncGenerator[ServerEndpoints]:
             raise ServersAlreadyRunning(
                 "the embedded servers and their workers are running: stop them first (countermand down)"
             )
-        check_folder_version(folder)
+        if is_outdated(settings):
+            raise EmbeddedServerError(f"{folder} is from Countermand 0.4 or 0.5: upgrade it with 'countermand up'")
         with ServerPorts().reserved() as ports:
             async with run_servers(temporal(settings, ports, folder)):
                 yield endpoints_of(settings, ports)
@@ -432,16 +446,19 @@ def worker(settings: Settings, endpoints: ServerEndpoints, folder: Path, queues:
     priority = LOW_PRIORITY if queues == "batches" else ()
     # --no-project: this worker outlives the command that has started it, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
+    environment = _environment_of_client(settings, endpoints)
+    server = EmbeddedServer(name, command, healthy, folder / "logs" / f"{name}.log", environment)
+    return server
 
-    # The worker gets the servers' addresses as its settings. Without them, it would connect to the supervisor as any
-    # command does, and that connection would keep the servers running forever.
+
+def _environment_of_client(settings: Settings, endpoints: ServerEndpoints) -> dict[str, str]:
+    """The variables of a process that the supervisor starts to use the servers."""
+    # It gets the servers' addresses as its settings. Without them, it would connect to the supervisor as any command
+    # does, and that connection would keep the servers running forever.
     overrides = endpoints.model_dump(exclude={"temporal_ui", "embedded"})
-    # The worker must finish draining before ``EmbeddedServer.stop`` kills it.
+    # A worker must finish draining before ``EmbeddedServer.stop`` kills it.
     overrides["drain_seconds"] = min(settings.drain_seconds, STOP_DEADLINE - 2)
     if os.environ.get(TEST_FOLDER):
         # Under pytest, settings ignore the address of any server that is not marked as a test server.
         overrides["test_server"] = True
-    environment = settings.model_copy(update=overrides).environment
-
-    server = EmbeddedServer(name, command, healthy, folder / "logs" / f"{name}.log", environment)
-    return server
+    return settings.model_copy(update=overrides).environment

@@ -140,11 +140,15 @@ class ServerSupervisor:
 
     async def _run_servers(self, lock: int) -> None:
         """Start the servers, reply to the clients, and keep the servers running until this task is cancelled."""
-        servers.check_folder_version(self._folder)
+        is_outdated = servers.is_outdated(self._settings)
         self._create_missing_keys()
         # The watchdog inherits the lock: if this process is killed, no new supervisor starts before the servers end.
         with watched_group(lock) as group, self._ports.reserved() as ports:
             endpoints = servers.endpoints_of(self._settings, ports, access_secret(self._folder))
+            if is_outdated:
+                # No worker may run until then, and the upgrade needs only Temporal.
+                async with servers.run_servers(servers.temporal(self._settings, ports, self._folder)) as own_group:
+                    await servers.upgrade(self._settings, endpoints, own_group)
             parts = [
                 asyncio.create_task(run(group, ports, endpoints)) for run in (self._run_storage, self._run_workers)
             ]

@@ -13,6 +13,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedToolCall,
     for_recording,
 )
+from countermand.runtime.earlier_releases.bundles import upgraded_bundle
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
@@ -216,7 +217,7 @@ class ReplayBundle(FrozenModel):
     """A conversation with a graph.
 
     Attributes:
-        format: The version of these fields. Format 1, of version 0.5, had a single saga.
+        format: The version of these fields.
         contains: A note for the person who reads the file.
         graph: The graph, as ``--graph`` named it. It is never imported, since stored data must not choose code.
         served: Whether the graph gets chat messages as its input, as it does on a worker.
@@ -309,7 +310,7 @@ def load_bundle(path: Path) -> ReplayBundle:
     if path.exists() and not path.is_file():
         raise _invalid(f"{name}: not a regular file")
     with reading_file(name, _invalid):
-        bundle = ReplayBundle.model_validate_json(path.read_text("utf-8"))
+        bundle = ReplayBundle.model_validate_json(upgraded_bundle(path.read_text("utf-8")))
     for index, message in enumerate(bundle.messages):
         if message.input is None and not message.answers:
             raise _invalid(f"{name}: messages.{index}: neither an input nor an answer")
@@ -317,6 +318,4 @@ def load_bundle(path: Path) -> ReplayBundle:
 
 
 def _invalid(problem: str) -> BundleInvalid:
-    return BundleInvalid(
-        f"{as_one_line(problem)}. 'countermand replay record' writes a bundle, and those of 0.5 must be recorded again"
-    )
+    return BundleInvalid(f"{as_one_line(problem)}. 'countermand replay record' writes a bundle")

@@ -9,13 +9,21 @@ Each folder in ``releases/`` was written once, by ``record.py``:
     programs/        the programs of the documentation, and their output
     interface.txt    the public names, commands, exit codes and settings
     SHA256SUMS       the checksums of these files
+
+The code of 0.4 and 0.5 has written their folders, by running the ``work.py`` in them. They have the databases with that
+release's ``reports.jsonl`` of their sagas, the bundles, and in ``unfinished/`` a Temporal with sagas that have to end.
 """
 
 import hashlib
 from pathlib import Path
 
 FOLDER = Path(__file__).parent / "releases"
-RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
+ALL_RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
+
+UPGRADED = [FOLDER / "0.4", FOLDER / "0.5"]
+"""The releases whose data needs ``admin setup``, and whose programs and histories are not continued."""
+
+RELEASES = [release for release in ALL_RELEASES if release not in UPGRADED]
 
 
 MANIFEST = "SHA256SUMS"

@@ -3,9 +3,13 @@
 import tomllib
 from pathlib import Path
 
-from tests.integration.compatibility.frozen import FOLDER, MANIFEST, RELEASES, checksum, manifest_of
+from tests.integration.compatibility.frozen import ALL_RELEASES, FOLDER, MANIFEST, checksum, manifest_of
 
-FROZEN = {"0.6": "60b4238c250b94d5d6f6bc7e130cf42fcb2523b26de4c46ebab5164704fa25bc"}
+FROZEN = {
+    "0.4": "c09d34b08ee33f2d524684691eb0ba1ee047ddcb48c08b27c8d4b62d4f8e27db",
+    "0.5": "67fbcab21f5b8fb47c14ba75fff044b70964a15eb1087509b3003ddd12defeb6",
+    "0.6": "60b4238c250b94d5d6f6bc7e130cf42fcb2523b26de4c46ebab5164704fa25bc",
+}
 """The checksum of each release's manifest. A release adds a line, and nobody changes one."""
 
 NEVER_CHANGE = (
@@ -16,7 +20,7 @@ NEVER_CHANGE = (
 
 
 def test_no_frozen_file_was_changed_removed_or_added() -> None:
-    assert {release.name for release in RELEASES} == FROZEN.keys(), NEVER_CHANGE
+    assert {release.name for release in ALL_RELEASES} == FROZEN.keys(), NEVER_CHANGE
     for name, frozen_checksum in FROZEN.items():
         manifest = FOLDER / name / MANIFEST
         assert checksum(manifest) == frozen_checksum, NEVER_CHANGE

@@ -16,6 +16,7 @@ from typing_extensions import override
 from countermand import (
     Call,
     Countermand,
+    Money,
     Pending,
     Policy,
     Principal,
@@ -59,6 +60,19 @@ def book(item: str, idempotency_key: str) -> str:
 @tool
 def charter(item: str, idempotency_key: str) -> str:
     """Book something expensive."""
+    return book.func(item, idempotency_key)
+
+
+@compensable(
+    undo=cancel,
+    undo_by="fenced_key",
+    refusals=(ToolRefused,),
+    price=lambda _call: Money(amount=30_00, currency="eur"),
+    locks="rental:{args.item}",
+)
+@tool
+def rent(item: str, idempotency_key: str) -> str:
+    """Rent something for 30 EUR."""
     return book.func(item, idempotency_key)
 
 
@@ -135,7 +149,7 @@ class CallEachWord(OfflineModel):
         return AIMessage("", tool_calls=[{"name": name, "args": {"item": item}, "id": f"call-{len(messages)}"}])
 
 
-TOOLS = (book, charter, post, transfer, refund, review)
+TOOLS = (book, charter, rent, post, transfer, refund, review)
 
 
 def application(settings: Settings | None = None) -> Countermand:

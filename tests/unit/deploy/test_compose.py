@@ -117,7 +117,8 @@ def test_postgresql_takes_every_connection_that_the_services_can_open_during_a_r
     settings = dict(each.split("=") for each in SERVICES["postgresql"].command if "=" in each)
 
     users = {name for name, each in COMPOSITION["services"].items() if DATABASE in each.get("secrets", ())}
-    assert users == {"postgresql", *pools}
+    # While the others run, "setup" opens one connection at a time, which is among the spare ones.
+    assert users == {"postgresql", "setup", *pools}
     assert temporal + ours + SPARE_CONNECTIONS <= int(settings.get("max_connections", 100))
 
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from hashlib import sha256
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
@@ -123,7 +124,7 @@ async def launch(step: StepContext, wanted: LaunchSpec) -> LaunchedInstances:
         InstanceType=wanted.instance_type,
         MinCount=wanted.count,
         MaxCount=wanted.count,
-        ClientToken=step.step_key,
+        ClientToken=_token(step),
         TagSpecifications=[{"ResourceType": "instance", "Tags": tags}],
         **subnet,
     )
@@ -185,9 +186,14 @@ async def list_instances(tool: str) -> list[ListedEffect]:
     return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in ids_by_step.items()]
 
 
+def _token(step: StepContext) -> str:
+    """A launch's client token. A key of 0.4 was the step's id, and could be too long, so its digest was sent."""
+    return sha256(step.step_key.encode()).hexdigest() if step.step_key == step.step_id else step.step_key
+
+
 async def _launched(step: StepContext) -> list[InstanceResponse]:
     """Find a step's instances by its client token. This polls, because EC2 can take some time to list new ones."""
-    return await poll(lambda: _matching({"client-token": [step.step_key]}), within=visible_within())
+    return await poll(lambda: _matching({"client-token": [_token(step)]}), within=visible_within())
 
 
 def _retryable_if_not_found(refused: AwsRefused) -> ToolRefused | ToolUnavailable:

@@ -37,7 +37,7 @@ MALFORMED = {
     "a list": ("[]", "the file: Input should be an object"),
     "wrong shape": (bundle_with(steps=7), "steps: Input should be"),
     "no inputs": (bundle_with(input=None), "neither an input nor an answer"),
-    "of 0.5": ('{"saga": "trip", "state": "committed"}', "must be recorded again"),
+    "a part of format 1": ('{"saga": "trip", "state": "committed"}', "writes a bundle"),
     "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0.result: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
     "huge price": (bundle_with(lookups=[PRICE | {"price": {"amount": 10**30, "currency": "eur"}}]), "lookups.0.price"),

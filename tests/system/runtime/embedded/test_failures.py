@@ -53,18 +53,18 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
 
 
 @pytest.mark.parametrize("command", [("up",), ("chat", "-m", "hello")])
-async def test_a_state_folder_of_0_5_is_refused_before_any_server_starts(
+async def test_a_state_folder_of_a_development_version_is_refused_before_any_server_starts(
     commands: Commands, command: tuple[str, ...]
 ) -> None:
     log = commands.folder / LOG_FILE
-    create_with_version(log, LOG_SCHEMA, 1)
+    create_with_version(log, LOG_SCHEMA, 4)
     before = log.read_bytes()
 
     ran = await commands.run(*command)
     await wait_until_stopped(commands.folder)
 
     assert ran.code == 1
-    assert f"{log}: cannot be opened: it is from before Countermand 0.6" in ran.err.splitlines()[-1]
+    assert f"{log}: cannot be opened: it is from before Countermand 0.4" in ran.err.splitlines()[-1]
     assert {file: file.read_bytes() for file in commands.folder.glob("*.db*")} == {log: before}
 
 

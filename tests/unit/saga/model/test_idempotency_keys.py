@@ -52,3 +52,14 @@ def test_a_key_of_mostly_decimal_digits_is_not_masked_as_a_card_number() -> None
     keys = [call_key(f"order-{number}", 1, "42424242") for number in range(3000)]
 
     assert [key for key in keys if masked(key) != key] == []
+
+
+@pytest.mark.parametrize("suffix", ["", ":again:2", ":2026-11-01T10:20:30+00:00"])
+def test_a_step_of_0_4_keeps_its_keys(suffix: str) -> None:
+    old = "chat/t1:26bb93f2:1"
+    undo_key = undo_key_of(old, suffix)
+
+    assert undo_key == f"{old}:undo{suffix}"
+    assert parsed(undo_key).call_key == old
+    assert of_same_step(undo_key, old)
+    assert not of_same_step(f"{old}1", old)

@@ -12,8 +12,8 @@ from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine
 from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA
 from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA
 from countermand.saga.model.errors import AuditError
-from countermand.saga.storage.database import open_database
-from countermand.saga.storage.schema import VersionedSchema
+from countermand.saga.storage.database import open_database, truncate_journal
+from countermand.saga.storage.schema import UNFINISHED, VersionedSchema
 
 FIRST = 'revision = "5"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
 SECOND = """
@@ -44,7 +44,7 @@ def execute(path: Path, statement: str) -> list[object]:
         return database.execute(statement).fetchall()
 
 
-def create_with_version(path: Path, schema: VersionedSchema, version: int) -> None:
+def create_with_version(path: Path, schema: VersionedSchema, version: int | str) -> None:
     engine = open_database(path, schema, create=True)
     with engine.begin() as connection:
         connection.execute(schema.version_table.update().values(version_num=str(version)))
@@ -77,6 +77,7 @@ def test_a_newer_release_migrates_the_tables_and_the_older_one_then_refuses_them
     open_database(path, orders(tmp_path, 6), create=True).dispose()
 
     assert execute(path, "SELECT * FROM orders") == [(7, "migrated")]
+    assert execute(tmp_path / "100% of orders.db.version-5", "SELECT * FROM orders") == [(7,)]
     for create in (False, True):
         with pytest.raises(AuditError, match=r"^[^\n]*have version 6, and this program knows only 5: upgrade[^\n]*$"):
             open_database(path, orders(tmp_path, 5), create=create)
@@ -84,16 +85,23 @@ def test_a_newer_release_migrates_the_tables_and_the_older_one_then_refuses_them
 
 @pytest.mark.parametrize("create", [False, True])
 @pytest.mark.parametrize(
-    ("schema", "version"), [(LOG_SCHEMA, 1), (SALT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 1), (CHECKPOINT_SCHEMA, 4)]
+    ("schema", "version", "advice"),
+    [
+        (LOG_SCHEMA, 1, "run 'countermand admin setup'"),
+        (LOG_SCHEMA, f"{LOG_SCHEMA.version}{UNFINISHED}", "run 'countermand admin setup'"),
+        (SALT_SCHEMA, 1, "run 'countermand admin setup'"),
+        (CHECKPOINT_SCHEMA, 3, "run 'countermand admin setup'"),
+        (CHECKPOINT_SCHEMA, 4, "move the state folder away"),
+    ],
 )
-def test_a_database_of_0_4_or_0_5_is_refused_and_left_alone(
-    tmp_path: Path, schema: VersionedSchema, version: int, create: bool
+def test_a_database_that_needs_more_than_a_migration_is_refused_and_left_alone(
+    tmp_path: Path, schema: VersionedSchema, version: int | str, advice: str, create: bool
 ) -> None:
     path = tmp_path / "old.db"
     create_with_version(path, schema, version)
     before = path.read_bytes()
 
-    with pytest.raises(AuditError, match=r"^[^\n]*before Countermand 0\.6[^\n]*move the state folder away[^\n]*$"):
+    with pytest.raises(AuditError, match=rf"^[^\n]*{advice}[^\n]*$"):
         open_database(path, schema, create=create)
 
     assert {file: file.read_bytes() for file in tmp_path.iterdir()} == {path: before}
@@ -103,7 +111,19 @@ def test_tables_without_a_version_are_refused_and_left_alone(tmp_path: Path) -> 
     path = tmp_path / "orders.db"
     execute(path, "CREATE TABLE orders (id)")
 
-    with pytest.raises(AuditError, match=r"from before Countermand 0\.6"):
+    with pytest.raises(AuditError, match=r"from before Countermand 0\.4"):
         open_database(path, orders(tmp_path, 5), create=True)
 
     assert execute(path, "SELECT name FROM sqlite_master") == [("orders",)]
+
+
+def test_an_erasure_deletes_the_copy_that_a_migration_has_made(tmp_path: Path) -> None:
+    path = tmp_path / "orders[1].db"
+    open_database(path, orders(tmp_path, 5), create=True).dispose()
+    engine = open_database(path, orders(tmp_path, 6), create=True)
+    assert [copy.stat().st_mode & 0o777 for copy in tmp_path.glob("*.version-*")] == [0o600]
+
+    truncate_journal(engine)
+
+    engine.dispose()
+    assert list(tmp_path.glob("*.version-*")) == []

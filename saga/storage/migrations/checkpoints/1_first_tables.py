@@ -1,9 +1,9 @@
-"""The tables of the checkpoints, as of Countermand 0.6."""
+"""The tables of the checkpoints, as of Countermand 0.4."""
 
 import sqlalchemy as sa
 from alembic import op
 
-revision = "5"
+revision = "1"
 down_revision = None
 
 _KEY = sa.Text().with_variant(sa.Text(collation="C"), "postgresql")
@@ -18,7 +18,6 @@ def upgrade() -> None:
         sa.Column("checkpoint", _KEY, nullable=False),
         sa.Column("written", sa.Double[float](), nullable=False),
         sa.Column("body", sa.LargeBinary(), nullable=False),
-        sa.Column("base", _KEY, nullable=True),
         sa.PrimaryKeyConstraint("thread", "namespace", "checkpoint"),
     )
     op.create_index("thread_checkpoints_by_age", "thread_checkpoints", ["thread", "written"], unique=False)
@@ -28,15 +27,8 @@ def upgrade() -> None:
         sa.Column("namespace", _KEY, nullable=False),
         sa.Column("checkpoint", _KEY, nullable=False),
         sa.Column("task", _KEY, nullable=False),
-        sa.Column("position", sa.Integer(), autoincrement=False, nullable=False),
+        sa.Column("place", sa.Integer(), autoincrement=False, nullable=False),
         sa.Column("path", _KEY, nullable=False),
         sa.Column("body", sa.LargeBinary(), nullable=False),
-        sa.PrimaryKeyConstraint("thread", "namespace", "checkpoint", "task", "position"),
-    )
-    op.create_table(
-        "thread_fences",
-        sa.Column("thread", _KEY, nullable=False),
-        sa.Column("issuer", _KEY, nullable=False),
-        sa.Column("number", sa.Integer(), nullable=False),
-        sa.PrimaryKeyConstraint("thread", "issuer"),
+        sa.PrimaryKeyConstraint("thread", "namespace", "checkpoint", "task", "place"),
     )

@@ -1,9 +1,9 @@
-"""The tables of the salts, as of Countermand 0.6."""
+"""The tables of the salts, as of Countermand 0.4."""
 
 import sqlalchemy as sa
 from alembic import op
 
-revision = "5"
+revision = "1"
 down_revision = None
 
 
