@@ -10,7 +10,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import StepContext
 from order_desk.client import providers_at
 from order_desk.cloud import create_load_balancer, provision_cluster
-from order_desk.dns import look_up_domain, register_domain_route
+from order_desk.dns import look_up_addresses, look_up_domain, register_domain_route
 from order_desk.inventory import QuoteOrder, quote_order, reserve_stock
 from order_desk.mail import read_mail, send_confirmation
 from order_desk.payments import authorize_payment, capture_payment
@@ -72,6 +72,10 @@ async def a_mail() -> BaseModel:
     return send_confirmation.declaration.args(quote_id=await _quote_id())
 
 
+async def a_host_name() -> BaseModel:
+    return look_up_addresses.declaration.args(hostname=HOST)
+
+
 async def a_lookup() -> BaseModel:
     return look_up_domain.declaration.args(hostname=HOST)
 
@@ -94,6 +98,7 @@ SAMPLES: dict[str, Callable[[], Awaitable[BaseModel]]] = {
     "create_load_balancer": a_load_balancer,
     "register_domain_route": a_route,
     "send_confirmation": a_mail,
+    "look_up_addresses": a_host_name,
     "look_up_domain": a_lookup,
     "read_mail": an_inbox,
     "open_ticket": a_ticket,

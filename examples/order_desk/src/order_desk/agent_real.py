@@ -33,6 +33,7 @@ POLICY = Policy(
     all_or_none=(_ORDER,),
     # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
     limits=Limits(tools={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)}),
+    approvals={"hold_order_payment": "above 100000"},
 )
 
 # The toolsets of the providers have more tools than an order needs.

@@ -17,7 +17,7 @@ from langgraph.graph import END, START, MessagesState, StateGraph
 from countermand import Countermand, Limit, Limits, Policy, abort_transaction
 from countermand.agents import TurnContext, TurnMiddleware, revoke_transaction
 from order_desk.cloud import create_load_balancer, provision_cluster
-from order_desk.dns import look_up_domain, register_domain_route
+from order_desk.dns import look_up_addresses, register_domain_route
 from order_desk.handoffs import handoff, next_agent
 from order_desk.inventory import quote_order, reserve_stock
 from order_desk.mail import send_confirmation
@@ -67,9 +67,11 @@ concierge = agent(
     "details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Only when "
     "the customer has confirmed the quote: call reserve_stock, then transfer_to_billing. When the customer cancels an "
     "order that was placed, call revoke_transaction. For its cluster, you can also schedule_backups and open_ticket. "
-    "Each of those turns is a transaction too, and revoke_transaction undoes the latest first.",
+    "Each of those turns is a transaction too, and revoke_transaction undoes the latest first. Once a notice says "
+    "that an order was withdrawn, its cluster is gone.",
     quote_order,
-    look_up_domain,
+    # Not look_up_domain: once an agent has read a third party's text, each of its seven steps needs an approval.
+    look_up_addresses,
     reserve_stock,
     revoke_transaction,
     schedule_backups,
@@ -113,6 +115,8 @@ POLICY = Policy(
     all_or_none=(_ORDER,),
     # A model that starts over after a timeout would charge twice.
     limits=Limits(tools={"authorize_payment": Limit(count=1)}),
+    # Above 1,000.00 USD, a person approves the order: once, at the step that commits the customer's money.
+    approvals={"authorize_payment": "above 100000"},
 )
 
 sagas = Countermand(DEMO, name="order-desk")

@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 from langchain_core.tools import tool
-from pydantic import Field
+from pydantic import Field, IPvAnyAddress
 
 from countermand import (
     Call,
@@ -39,6 +39,23 @@ async def look_up_domain(
     """Look up the current addresses or text records of a host name."""
     resolved = await client.read("dns.resolve", wire.Resolved, name=hostname, type=kind)
     return DomainAnswer(hostname=hostname, values=tuple(resolved.values))
+
+
+class Addresses(FrozenModel):
+    """The addresses of a name. Their type leaves their owner no room for instructions."""
+
+    hostname: HostName
+    values: tuple[IPvAnyAddress, ...]
+
+
+@read_only(sensitive=False)
+@tool
+async def look_up_addresses(
+    hostname: Annotated[HostName, Field(description="The host name, fully qualified.")],
+) -> Addresses:
+    """Look up the current addresses of a host name."""
+    resolved = await client.read("dns.resolve", wire.Resolved, name=hostname, type="A")
+    return Addresses.model_validate({"hostname": hostname, "values": resolved.values})
 
 
 class DomainRoute(FrozenModel):

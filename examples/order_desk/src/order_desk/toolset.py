@@ -23,6 +23,7 @@ def make_stub(persona: str) -> "BaseChatModel":
 DEMO = Toolset(
     cloud.provision_cluster,
     cloud.create_load_balancer,
+    dns.look_up_addresses,
     dns.look_up_domain,
     dns.register_domain_route,
     inventory.quote_order,

@@ -1,6 +1,7 @@
 """The stub's state: what it knows of an order from the customer's messages and the tools' results."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -52,6 +53,7 @@ class Desk:
         changed: Fields that changed since the customer first gave them; they need a new confirmation.
         placed: Whether an order was placed earlier in the conversation.
         cluster_id: The cluster of the last order, unless that was cancelled.
+        hostname: That order's host name.
         has_after_sales: Whether an after-sales tool has run in the conversation.
         outcome: What the customer last heard about the end of an order.
         skipped: Whether the current order came among unknown words, which may have meant anything.
@@ -73,6 +75,7 @@ class Desk:
     changed: set[str] = field(default_factory=set)
     placed: bool = False
     cluster_id: JsonValue = None
+    hostname: str = ""
     has_after_sales: bool = False
     outcome: str = ""
     skipped: bool = False
@@ -103,15 +106,41 @@ class Desk:
         self.draft, self.quote, self.quoted, self.changed = None, None, False, set()
         self.skipped = False
 
-    def start_turn(self, text: str) -> None:
-        """Process the customer's message that starts a turn."""
+    def end_turn(self) -> None:
+        """Note what the last turn has placed or cancelled."""
         self.has_after_sales |= bool(self.results.keys() & requests_in(self.text).keys())
         if self.has_placed or self.has_cancelled:
             self.placed |= self.has_placed
             clusters = self.results.get("provision_cluster")
             self.cluster_id = clusters[0]["cluster_id"] if clusters else None
+            self.hostname = self.quote.order.hostname if self.quote else ""
             self.drop_order()
-        self.text, self.details, self.results, self.called, self.error = text, extract_details(text), {}, set(), ""
+        self.results = {}
+
+    def hear_of_revocation(self, notice: str) -> None:
+        """Forget the last order if it is the one that was revoked, as by an operator. A notice names its domain."""
+        self.end_turn()
+        if re.search(rf"domain {re.escape(self.hostname)}(;|\. )", notice):
+            self.cluster_id, self.outcome = None, notice
+
+    def note_reply(self, message: AIMessage) -> None:
+        """Process a message of the model, or a notice in its place."""
+        # Some calls of one message can succeed while others fail: keep the error until the next message.
+        self.error = ""
+        self.called |= {call["name"] for call in message.tool_calls}
+        ended = self.has_placed or self.has_cancelled or notice_of(message) == "rollback"
+        self.outcome = message.text if ended else self.outcome
+        if notice_of(message) == "rollback":
+            self.quote, self.results = None, {}
+        # A later notice is appended to the reply before it.
+        for paragraph in message.text.split("\n\n"):
+            if paragraph.startswith("An earlier request was withdrawn"):
+                self.hear_of_revocation(paragraph)
+
+    def start_turn(self, text: str) -> None:
+        """Process the customer's message that starts a turn."""
+        self.end_turn()
+        self.text, self.details, self.called, self.error = text, extract_details(text), set(), ""
         if drops_order(text):
             self.drop_order()
         self.about_order = self._is_about_order()
@@ -171,13 +200,7 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
                 if message.name == "quote_order":
                     desk.quote, desk.quoted = Quote.model_validate(result), True
             case AIMessage():
-                # Some calls of one message can succeed while others fail: keep the error until the next message.
-                desk.error = ""
-                desk.called |= {call["name"] for call in message.tool_calls}
-                ended = desk.has_placed or desk.has_cancelled or notice_of(message) == "rollback"
-                desk.outcome = message.text if ended else desk.outcome
-                if notice_of(message) == "rollback":
-                    desk.quote, desk.results = None, {}
+                desk.note_reply(message)
             case _:
                 pass
     return desk

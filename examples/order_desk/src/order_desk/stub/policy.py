@@ -76,7 +76,7 @@ def _after_sales(desk: Desk, requests: Mapping[str, Args]) -> Reply:
     if "abort_transaction" in desk.called or not requests.keys() <= desk.offered.keys():
         return Reply("Sorry, I can't do that.")
     if desk.cluster_id is None:
-        return Reply("You have no environment yet. Please place an order first.")
+        return Reply("You have no environment. Please place an order first.")
     if desk.error:
         return _after_refusal(desk)
     for name, args in requests.items():
@@ -89,6 +89,8 @@ def _look_up(desk: Desk) -> Reply | None:
     # "Mail from ada@example.com" would exclude the address in an order, but not in a look-up.
     named = {name: min(map(str, some)) for name, some in desk.details.excluded.items()} | desk.details.values
     if "hostname" in named and asks_for_dns(desk.text):
+        if "look_up_addresses" in desk.offered:
+            return _call(desk, "look_up_addresses", {"hostname": named["hostname"]})
         kind = "TXT" if "txt" in vocabulary(desk.text) else "A"
         return _call(desk, "look_up_domain", {"hostname": named["hostname"], "kind": kind})
     if "email" in named and "read_mail" in desk.offered and asks_for_mail(desk.text):
@@ -187,8 +189,9 @@ def _skipped(desk: Desk) -> str:
 def _continue(desk: Desk) -> Reply:
     if desk.has_cancelled:
         return _revoked(desk)
-    if "look_up_domain" in desk.results and not has_effects(desk):
-        return Reply(_dns_text(desk.results["look_up_domain"][-1]))
+    looked_up = desk.results.get("look_up_addresses") or desk.results.get("look_up_domain")
+    if looked_up and not has_effects(desk):
+        return Reply(_dns_text(looked_up[-1]))
     if "read_mail" in desk.results and not has_effects(desk):
         return Reply(_mail_text(desk.results["read_mail"][-1]))
     if desk.quote is None:
@@ -256,7 +259,9 @@ def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
 def _quote_text(quote: Quote, changed: set[str]) -> str:
     lines = "\n".join(f"- {line.quantity} x {line.item}: {line.price}" for line in quote.lines)
     return (
-        f"{_summary(quote)}:\n{lines}\n\nTotal: {quote.total}.\n{_changes_text(quote, changed)}"
+        f"{_summary(quote)}:\n{lines}\n\nTotal: {quote.total}.\n"
+        f"It will run at {quote.order.hostname}, and the confirmation goes to {quote.order.email}.\n"
+        f"{_changes_text(quote, changed)}"
         "Say yes to place the order. If any step fails, everything is undone."
     )
 
