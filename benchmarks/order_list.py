@@ -28,7 +28,7 @@ from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.search import SagaQuery
 from countermand.saga.records.statements import SagaRecordWrite
-from countermand.saga.records.store import SagaRecordStore, prepare
+from countermand.saga.records.store import SagaRecordStore, prepare, records_of
 from countermand.saga.storage.database import open_database, writing
 from countermand.testing.servers import temporal_local
 
@@ -44,6 +44,9 @@ SEARCHES = {
     "provider_id": SagaQuery(id="pay_500"),
     "provider_id_and_state": SagaQuery(id="pay_500", state=SagaState.COMMITTED),
     "tool_and_state": SagaQuery(tool="charge", state=SagaState.COMPENSATED),
+    "address": SagaQuery(text="guest500@example.com"),
+    "common_word": SagaQuery(text="Paris"),
+    "common_and_rare_word": SagaQuery(text="Paris guest500"),
     "no_match": SagaQuery(tool="unknown"),
 }
 
@@ -55,7 +58,7 @@ def order(number: int, total: int) -> ClosedSaga:
         RecordedStep(
             tool=tool,
             call=StepContext(saga_id=name, step_no=no, key=f"{name}:{no}", principal=owner),
-            args={"city": "Paris"},
+            args={"city": "Paris", "guest": f"guest{number}@example.com"},
             outcome=CallOutcome.DONE,
             result={f"{kind}_id": f"{kind}_{number}"},
         )
@@ -74,8 +77,10 @@ async def client_with(total: int, temporal: Client, file: Path) -> Client:
         interceptors=[SagaRecordStore(lambda: engine, Keyring, timedelta(days=180))],
     )
     with writing(engine) as connection:
-        for number in range(total):
-            SagaRecordWrite.write_all({number: await prepare(client, order(number, total))}, connection)
+        for first in range(0, total, SMALL):
+            numbers = range(first, first + SMALL)
+            SagaRecordWrite.write_all({no: await prepare(client, order(no, total)) for no in numbers}, connection)
+    await records_of(client).index_words(client)
     return client
 
 

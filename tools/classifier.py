@@ -185,9 +185,8 @@ class OutcomeClassifier:
         for response in responses:
             if response is False and effect_is_known:
                 # False may mean "failed" or "nothing to undo". The call has had an effect, so assume the worse.
-                raise ToolRefused(
-                    "the undo returned False: if there was nothing to undo, return UndoResult(effective=False)"
-                )
+                advice = "if there was nothing to undo, return UndoResult(effective=False)"
+                raise ToolRefused(for_developer("the undo returned False", advice))
             if inspect.iscoroutine(response):
                 response.close()
                 raise BrokenCallback(for_developer("its undo has failed", "it returned a coroutine: await that"))

@@ -7,7 +7,7 @@ file omits it and it has no effect, and invalid if that file has a problem in it
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import reduce
 from operator import not_
 from typing import NamedTuple, Self
@@ -321,6 +321,7 @@ class BatchState(FrozenModel):
         id: The batch's id.
         settings: How its lines are run.
         task_queue: That of its workflow.
+        created: When it was first started; None for a batch of release 0.6.
         commands: How many commands it has got. Each one invalidates the decisions that are not yet written.
         generation: How often it was started or resumed.
         paused: Why no more lines are started; empty if they are.
@@ -336,6 +337,7 @@ class BatchState(FrozenModel):
     id: str = Field(pattern=ID_PATTERN)
     settings: BatchSettings
     task_queue: str
+    created: datetime | None = Field(default=None, exclude_if=not_)
     commands: int = 0
     generation: int = 0
     paused: str = ""
@@ -430,6 +432,7 @@ class BatchState(FrozenModel):
             id=self.id,
             settings=settings.following(self.settings),
             task_queue=task_queue,
+            created=self.created,
             commands=self.commands + 1,
             generation=self.generation + 1,
             counts=self.counts,

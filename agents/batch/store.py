@@ -92,7 +92,9 @@ class StoredBatch:
     @classmethod
     def new(cls, client: Client, state: BatchState) -> Self:
         """A batch that ``save`` will create."""
-        return cls(client, key=secrets.randbits(63), version=0, state=state)
+        return cls(
+            client, key=secrets.randbits(63), version=0, state=state.model_copy(update={"created": datetime.now(UTC)})
+        )
 
     def changes(self, items: Iterable[BatchItem]) -> list[ItemChange]:
         """Pair the items that are new or changed with what was read."""
@@ -266,8 +268,7 @@ async def load_states(client: Client, tenant: str) -> list[BatchState]:
     return await unseal_all(client, bodies, BatchState)
 
 
-async def list_batches(client: Client, condition: ColumnElement[bool] = ALL, *, limit: int | None = None) -> list[str]:
-    """Return the ids of the batches that meet a condition, the most recently changed first."""
-    named = select(JobRow.name).filter_by(namespace=client.namespace).where(JobRow.name.is_not(None), condition)
-    query = named.order_by(JobRow.updated.desc()).limit(limit)
+async def list_batches(client: Client, condition: ColumnElement[bool] = ALL) -> list[str]:
+    """Return the ids of the batches that meet a condition."""
+    query = select(JobRow.name).filter_by(namespace=client.namespace).where(JobRow.name.is_not(None), condition)
     return await database_of(client).read(lambda connection: [*map(str, connection.scalars(query))])

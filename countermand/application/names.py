@@ -19,6 +19,7 @@ from langgraph.pregel import Pregel
 
 from countermand._files import make_private_folder
 from countermand.agents.langgraph.wrap import wrapping_of
+from countermand.saga.model.ids import APPLICATION_QUEUE
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
 
@@ -35,7 +36,7 @@ def checked_id(argument: str, value: str) -> str:
 
 def task_queue_of(name: str, settings: Settings) -> str:
     """Return the task queue of the application with this name."""
-    return f"{settings.task_queue}-app-{name}"
+    return f"{settings.task_queue}{APPLICATION_QUEUE}{name}"
 
 
 def default_name(application: object, settings: Settings) -> str:

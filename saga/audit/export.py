@@ -6,16 +6,21 @@ The first line is the signed tree head. Every other line is a leaf: its receipt,
 
 import json
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+
+from pydantic import ValidationError
 
 from countermand.saga.audit.chain import MerkleTree, TreeHead, inclusion_ranges, leaf_hash, range_hash
 from countermand.saga.audit.database import LogReader, StoredLeaf
+from countermand.saga.audit.entries import VerdictEntry
+from countermand.saga.audit.receipt_checks import read_entries
 from countermand.saga.model.errors import AuditError
 
 Proof = list[bytes]
 
 
-def export(reader: LogReader) -> Iterator[str]:
-    """Export the whole log.
+def export(reader: LogReader, tenant: str | None = None) -> Iterator[str]:
+    """Export the whole log, or the receipts that are known to be one tenant's.
 
     Raises:
         AuditError: The log is empty, or a receipt is missing.
@@ -29,7 +34,24 @@ def export(reader: LogReader) -> Iterator[str]:
     def proof_of(leaf: int) -> Proof:
         return [range_hash(leaves, tree.node) for leaves in inclusion_ranges(leaf, head.size)]
 
-    return _lines(head, reader.leaves(), proof_of)
+    return _lines(head, reader.leaves() if tenant is None else of_tenant(reader.leaves(), tenant), proof_of)
+
+
+def of_tenant(leaves: Iterable[StoredLeaf], tenant: str, *, default: str | None = None) -> Iterator[StoredLeaf]:
+    """Yield only a tenant's leaves. Several tenants may have used one saga id, one after the other.
+
+    Only a verdict names a tenant. A receipt without one has that of its saga's receipt before it, or the ``default``.
+    """
+    owners: dict[str, str] = {}
+    for leaf in leaves:
+        saga = leaf.require_receipt().saga
+        # An entry that was edited is for the verification to report.
+        with suppress(ValidationError):
+            for entry in read_entries(row.body for row in leaf.entry_rows):
+                if isinstance(entry, VerdictEntry):
+                    owners[saga] = entry.principal.tenant
+        if owners.get(saga, default) == tenant:
+            yield leaf
 
 
 def prove(reader: LogReader, saga_id: str) -> Iterator[str]:

@@ -171,6 +171,10 @@ class ClosedSagaStore(Interceptor, ABC):
     async def delete_expired(self) -> None:
         """Delete some of the records whose retention has ended."""
 
+    @abstractmethod
+    async def index_words(self, client: Client) -> object:
+        """Add the words of all new records to the search index, and return its key. A cancellation loses little."""
+
 
 def closed_sagas_of(client: Client) -> ClosedSagaStore | None:
     """Return a client's store of closed sagas, or None if it has no audit log."""

@@ -24,7 +24,7 @@ class ResidualAction(StrEnum):
         KEEP: In a conflict, leave the other change in place, and continue the rollback.
         OVERWRITE: In a conflict, undo the call all the same, unless the values have changed again.
         DONE_BY_HAND: Vouch that the effect is gone; this requires a reason. It fails while the tool's probe finds it.
-        GIVE_UP: Leave the effect in place; this requires a reason.
+        GIVE_UP: Leave the effect in place, so that the saga ends as partly compensated; this requires a reason.
         ACCEPT: Count a saga as committed, with all its steps, if it has stopped because one of them is irreversible or
             can no longer be undone; this requires a reason.
     """
@@ -81,10 +81,11 @@ class ResidualDecisionResult(FrozenModel):
 
 
 class ResidualsReport(FrozenModel):
-    """A saga's report, and the decisions that a segment of its ledger has taken."""
+    """A saga's report, the decisions that a segment of its ledger has taken, and by step those that it would admit."""
 
     saga: SagaReport
     decisions: tuple[ResidualDecisionResult, ...] = ()
+    choices: dict[int, tuple[ResidualAction, ...]] = Field(default={}, exclude_if=lambda choices: not choices)
 
 
 def result_if_resolved(decision: ResidualDecision, past: Sequence[ResidualDecisionResult]) -> ResidualDecisionResult:

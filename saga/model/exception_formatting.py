@@ -35,6 +35,11 @@ def without_detail(message: str) -> str:
     return message.partition(_FOR_DEVELOPER)[0]
 
 
+def in_plain_words(message: str) -> str:
+    """The message about an undo for an operator: without a developer's detail, and without the class of a refusal."""
+    return without_detail(message).replace("ToolRefused: ", "")
+
+
 def without_json(message: str) -> str:
     """Replace a JSON object at the end of a refusal by its message, if it has one.
 

@@ -75,6 +75,9 @@ UNVERSIONED = "unversioned"
 CLIENT_OVERDUE = "countermand.client_overdue"
 """The memo of a saga whose lease is in its grace period."""
 
+APPLICATION_QUEUE = "-app-"
+"""Precedes an application's name in its task queue."""
+
 BATCH_QUEUE = "-batch"
 """Ends the name of the task queue on which an application runs its batches."""
 
@@ -186,3 +189,9 @@ def saga_id_of(workflow_id: str) -> str:
     if segment := SegmentId.parse(workflow_id):
         return segment.saga.saga_id
     return workflow_id.partition("/")[2] if workflow_id.startswith(SEGMENTS_OF_0_6) else workflow_id
+
+
+def application_of(task_queue: str) -> str:
+    """The name of the application that serves a task queue; the queue's own name if it is no application's."""
+    queue = task_queue.removesuffix(BATCH_QUEUE)
+    return queue.partition(APPLICATION_QUEUE)[2] or queue

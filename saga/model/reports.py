@@ -7,7 +7,7 @@ from typing import Self
 from pydantic import Field
 
 from countermand.saga.model.conflicts import Conflict
-from countermand.saga.model.exception_formatting import as_time, without_detail, without_json
+from countermand.saga.model.exception_formatting import as_time, in_plain_words, without_detail, without_json
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Sender, StepContext, StoredModel, Text
 
@@ -41,7 +41,7 @@ class SagaState(StrEnum):
             the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
         PARTLY_COMPENSATED: It is undone as far as it can be, and no decision is open. What may remain is the effect of
-            an undeclared tool, an irreversible effect of a revoked saga, a conflict that an operator has kept, or the
+            an undeclared tool, an irreversible effect of a revoked saga, an effect that an operator has left, or the
             earlier calls of a ``KEPT`` run that it has continued.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
     """
@@ -153,6 +153,10 @@ class RollbackCause(FrozenModel):
             return ""
         return f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
+    def for_operator(self) -> "RollbackCause":
+        """Return the cause without what only a developer can act on."""
+        return self.model_copy(update={"message": without_json(without_detail(self.message)), "advice": ""})
+
     def for_customer(self, saga_id: str) -> "RollbackCause":
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
         if self.kind is CauseKind.REVOKED:
@@ -161,7 +165,7 @@ class RollbackCause(FrozenModel):
         elif plain := _PLAIN_CAUSES.get(self.kind):
             message = f"{plain} (reference: {saga_id})"
         else:
-            message = without_json(without_detail(self.message))
+            return self.for_operator()
         return self.model_copy(update={"message": message, "advice": ""})
 
 
@@ -312,6 +316,10 @@ class Residual(FrozenModel):
     watched_until: datetime | None = Field(default=None, exclude_if=lambda until: until is None)
     checked: bool = Field(default=False, exclude_if=lambda checked: not checked)
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
+
+    def for_operator(self) -> "Residual":
+        """The residual without what only a developer can act on."""
+        return self.model_copy(update={"message": in_plain_words(self.message)})
 
     def for_customer(self) -> "Residual":
         """The residual without the error of its undo, which follows the first colon, and without others' values."""

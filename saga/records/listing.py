@@ -14,15 +14,17 @@ from temporalio.client import Client, WorkflowExecution
 
 from countermand.saga.history.extract import decode, recorded_steps
 from countermand.saga.history.runs import APPLICATION_SAGA
-from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_USER, if_found, owner_query
+from countermand.saga.history.segments import name_of
+from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_TENANT, SAGA_USER, if_found, owner_query
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Scope
-from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.ids import SEGMENTS_OF_0_6, SagaName, SegmentId, execution_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject
 from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of, origin_labels
 from countermand.saga.records.store import records_of
+from countermand.saga.records.words import words_in, words_of
 
 _MAX_RUNNING = 5_000
 _CHART_PERIOD = timedelta(days=30)
@@ -41,9 +43,13 @@ class SagaStatistics(FrozenModel):
 class _RunningSaga:
     """A saga with its newest running workflow, and its recorded list item if an earlier workflow has closed it."""
 
-    id: str
+    name: SagaName
     run: WorkflowExecution
     recorded: SagaListItem | None
+
+    @property
+    def id(self) -> str:
+        return self.name.saga_id
 
     @property
     def started(self) -> datetime:
@@ -64,27 +70,43 @@ class _RunningSaga:
         return search.state in {None, self.state} and search.user in {None, self.user}
 
 
-async def search_sagas(client: Client, scope: Scope, search: SagaQuery) -> list[SagaListItem]:
-    """Return a page of a user's or a tenant's sagas, the newest first."""
+async def search_sagas(client: Client, scope: Scope | None, search: SagaQuery, *aliases: str) -> list[SagaListItem]:
+    """Return a page of the sagas of a user, a tenant or, with None, all tenants; the newest first.
+
+    ``aliases`` are other texts that a saga may have in place of the search's.
+    """
     running = await _running_sagas(client, scope)
+    texts = {search.text, *aliases}
 
     # Each source supplies up to a full page, since the newest sagas may all be in one of them.
-    items = await _search_running(client, running, search)
-    items += await records_of(client).search(client, scope, search, without=[saga.id for saga in running])
+    items = await _search_running(client, running, search, texts)
+    for text in texts:
+        spelled = search.model_copy(update={"text": text})
+        items += await records_of(client).search(client, scope, spelled, without=[saga.name for saga in running])
 
-    items.sort(key=lambda item: (item.started, item.id), reverse=True)
-    return items[: search.limit]
+    distinct = {(item.started, item.id): item for item in items}
+    return [distinct[key] for key in sorted(distinct, reverse=True)[: search.limit]]
 
 
-async def _search_running(client: Client, running: list[_RunningSaga], search: SagaQuery) -> list[SagaListItem]:
+async def _search_running(
+    client: Client, running: list[_RunningSaga], search: SagaQuery, texts: set[str]
+) -> list[SagaListItem]:
     """Return the list items of the newest running sagas that match, and read no more histories than a page needs."""
+    candidates = [saga for saga in running if saga.may_match(search)]
+    with_text: set[SagaName] = set()
+    for text in texts:
+        with_text |= await records_of(client).with_text(client, text, [saga.id for saga in candidates])
+
     items: list[SagaListItem] = []
-    for saga in sorted(running, key=lambda saga: (saga.started, saga.id), reverse=True):
-        if not saga.may_match(search):
-            continue
-        item = saga.recorded or await _list_item_from_history(client, saga)
-        if item.terms.issuperset(search.terms):
-            items.append(item.model_copy(update={"state": saga.state}))
+    for saga in sorted(candidates, key=lambda saga: (saga.started, saga.id), reverse=True):
+        if saga.recorded:
+            item, has_text = saga.recorded, saga.name in with_text
+        else:
+            item, words = await _read_from_history(client, saga)
+            has_text = not search.text or any(words.issuperset(words_in(text) or [text]) for text in texts)
+        if has_text and item.terms.issuperset(search.terms):
+            is_superseded = await name_of(client, saga.run.id) != saga.id
+            items.append(item.model_copy(update={"state": saga.state, "is_superseded": is_superseded}))
         if len(items) == search.limit:
             break
     return items
@@ -122,23 +144,29 @@ async def read_overview(client: Client, scope: Scope) -> SagaStatistics:
     return SagaStatistics(states=by_state, hours=hours, failed_tools=by_failed_tool.most_common(_FAILED_TOOLS_SHOWN))
 
 
-async def _running_sagas(client: Client, scope: Scope) -> list[_RunningSaga]:
-    """Return each saga of a user or a tenant that has a running workflow."""
+async def _running_sagas(client: Client, scope: Scope | None) -> list[_RunningSaga]:
+    """Return each saga within a scope that has a running workflow."""
     # A committed saga's workflow still runs while it writes the record.
     query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"
-    runs = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_RUNNING)]
+    if scope:
+        query += f" AND {owner_query(scope)}"
+    runs = [run async for run in client.list_workflows(query, limit=_MAX_RUNNING)]
 
-    # A saga may have several workflows, and a reused id several records. In both dicts, the newest is written last.
-    runs.sort(key=lambda run: run.start_time)
-    newest_runs = {saga_id_of(run.id): run for run in runs}
-    items = await records_of(client).list_items_of(client, scope, list(newest_runs))
-    newest_items = {item.id: item for item in reversed(items)}
+    # A saga may have several workflows. The newest is written last.
+    newest_runs: dict[SagaName, WorkflowExecution] = {}
+    for run in sorted(runs, key=lambda run: run.start_time):
+        if segment := SegmentId.parse(run.id):
+            newest_runs[segment.saga] = run
+        elif not run.id.startswith(SEGMENTS_OF_0_6):
+            newest_runs[SagaName(run.id, execution_of(run.run_id))] = run
+    items = await records_of(client).list_items_of(client, scope, [name.saga_id for name in newest_runs])
+    recorded = {SagaName(item.id, item.execution): item for item in items}
 
-    return [_RunningSaga(saga_id, run, newest_items.get(saga_id)) for saga_id, run in newest_runs.items()]
+    return [_RunningSaga(name, run, recorded.get(name)) for name, run in newest_runs.items()]
 
 
-async def _list_item_from_history(client: Client, saga: _RunningSaga) -> SagaListItem:
-    """Build the list item of a saga that has no record yet. Like a record, it omits the steps that only read."""
+async def _read_from_history(client: Client, saga: _RunningSaga) -> tuple[SagaListItem, set[str]]:
+    """Build the list item and the words of a saga that has no record yet. Like a record, they omit the reads."""
     tools = tools_of(client)
     history = await if_found(client.get_workflow_handle(saga.id).fetch_history())
     steps = await recorded_steps(history.events, client.data_converter) if history else []
@@ -154,14 +182,18 @@ async def _list_item_from_history(client: Client, saga: _RunningSaga) -> SagaLis
         thread = await _thread_of(client, history.events[0])
         labels = origin_labels(steps[0].call, thread=thread, task_queue=saga.run.task_queue)
 
-    return SagaListItem(
+    item = SagaListItem(
         **contents_of(saga.id, saga.state, effects, tools, labels=labels).model_dump(),
         id=saga.id,
+        execution=saga.name.execution,
+        tenant=saga.run.typed_search_attributes.get(SAGA_TENANT) or "",
+        task_queue=saga.run.task_queue,
         user=saga.user,
         state=saga.state,
         cause=None,
         started=saga.run.start_time,
     )
+    return item, words_of((saga.id, saga.user, labels.get("thread"), item.summary), effects)
 
 
 async def _thread_of(client: Client, first: HistoryEvent) -> str:

@@ -10,7 +10,6 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from itertools import islice
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
@@ -18,14 +17,14 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.exception_formatting import as_title
-from countermand.saga.model.ids import BATCH_QUEUE
+from countermand.saga.model.ids import BATCH_QUEUE, SagaName
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.serialization import kind_of, leaves_in
+from countermand.saga.model.serialization import kind_of, leaves_in, map_leaves
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, FrozenModel, StepContext
+from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 """A field's name in the summary that a tool declares, such as ``{city}``."""
@@ -33,6 +32,7 @@ _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 _LONGEST_SUMMARY = 200
 _LONGEST_VALUE = 60
 _VALUES_PER_CALL = 3
+_VALUES_PER_RESULT = 4
 _MAX_TERMS = 1_000
 
 
@@ -45,13 +45,22 @@ class SearchableContents(FrozenModel):
 
 
 class SagaListItem(SearchableContents):
-    """A saga in a list."""
+    """A saga in a list. It ``is_superseded`` if a later saga has its id. A record of 0.6 has no ``task_queue``."""
 
     id: str
+    execution: str = ""
+    tenant: str = ""
+    task_queue: str = ""
     user: str | None
     state: SagaState
     cause: RollbackCause | None
     started: datetime
+    is_superseded: bool = False
+
+    @property
+    def name(self) -> str:
+        """The name by which commands find the saga."""
+        return str(SagaName(self.id, self.execution)) if self.is_superseded else self.id
 
 
 class SagaFilters(FrozenModel):
@@ -84,8 +93,12 @@ class SagaFilters(FrozenModel):
 
 
 class SagaQuery(SagaFilters):
-    """Which sagas to list, the newest first. A page continues after the item with ``after`` and ``after_id``."""
+    """Which sagas to list, the newest first. A page continues after the item with ``after`` and ``after_id``.
 
+    A saga matches ``text`` if it has all its words.
+    """
+
+    text: str = Field(default="", max_length=256)
     state: SagaState | None = None
     after: AwareDatetime | None = None
     after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
@@ -256,32 +269,47 @@ def declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
 
 
 def _default_summary(step: RecordedStep) -> str:
-    """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2".
-
-    A call that has only ids shows those, so that a person who confirms its undo can tell it from others.
-    """
-    args = {name: masked_json(value, name) for name, value in step.args.items()}
-    values = [*islice(_short_values(args), _VALUES_PER_CALL)]
-    if not values:
-        values = [*islice(_short_values([*args.values()]), _VALUES_PER_CALL)]
-    title = as_title(step.tool)
-    if not values:
-        return title
-    return f"{title}: {', '.join(values)}"
+    """Describe a call by its tool and its arguments, as in "Book hotel: Oslo, nights 2"."""
+    return f"{as_title(step.tool)}: {_arguments_in_words(step)}".removesuffix(": ")
 
 
-def _short_values(value: JsonValue) -> Iterator[str]:
-    """Yield the short texts and the numbers at any depth of some arguments, except for ids."""
-    if isinstance(value, dict):
-        for name, item in value.items():
-            if not _is_named_like_id(name):
-                yield from _short_values(item)
-    elif isinstance(value, list):
-        for item in value:
-            yield from _short_values(item)
-    # Not ``isinstance``, for which a bool is an int.
-    elif type(value) in {str, int, float} and len(str(value)) <= _LONGEST_VALUE:
-        yield str(value)
+def call_in_words(step: RecordedStep, tools: Toolset) -> str:
+    """Say what a call was about: by its tool's ``summary``, or else by its arguments."""
+    return masked(declared_summary(step, tools) or _arguments_in_words(step))
+
+
+def _arguments_in_words(step: RecordedStep) -> str:
+    """The first arguments that are no ids. A call that has only ids shows those, to tell it from other calls."""
+    ids, others = _short_values(step.args)
+    # Without its name, a quantity would read as an order's number.
+    shown = [value if isinstance(value, str) or name == "number" else _named(name, value) for name, value in others]
+    return ", ".join(map(str, shown[:_VALUES_PER_CALL] or [value for _, value in ids[:_VALUES_PER_CALL]]))
+
+
+def result_in_words(step: RecordedStep) -> str:
+    """Say what a call has returned, with its ids first, as in "order id 57123, status paid"."""
+    ids, others = _short_values(step.result or {})
+    # A result that is not an object, such as a text, is recorded under the name "result".
+    return ", ".join(_named(*field).removeprefix("result ") for field in [*ids, *others][:_VALUES_PER_RESULT])
+
+
+def _named(name: str, value: JsonValue) -> str:
+    return f"{as_title(name).lower()} {value}"
+
+
+def _short_values(fields: JsonObject) -> tuple[list[tuple[str, JsonValue]], list[tuple[str, JsonValue]]]:
+    """Return the texts and numbers at any depth, masked and cut, each after its name: the ids, and the others."""
+    ids: list[tuple[str, JsonValue]] = []
+    others: list[tuple[str, JsonValue]] = []
+    for name, value in leaves_in(map_leaves(masked_json(fields), _cut)):
+        # Not ``isinstance``, for which a bool is an int.
+        if type(value) in {str, int, float}:
+            (ids if _is_named_like_id(name) else others).append((name, value))
+    return ids, others
+
+
+def _cut(_name: str, value: JsonValue) -> JsonValue:
+    return f"{value[:_LONGEST_VALUE]}…" if isinstance(value, str) and len(value) > _LONGEST_VALUE else value
 
 
 def _is_named_like_id(field: str) -> bool:

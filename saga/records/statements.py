@@ -14,7 +14,7 @@ that a list reads little more than the rows that it returns.
 
 import secrets
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVarTuple
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
@@ -29,10 +29,12 @@ from countermand.saga.audit.database import (
     RecordVersionRow,
     SagaCountRow,
     SearchTermRow,
+    WordRow,
 )
 from countermand.saga.audit.receipt_checks import RecordIndexRows, StoredSagaRecord
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.access import Scope, TenantScope
+from countermand.saga.model.ids import SagaName
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.claims import OncePerClaim, restore_claim
@@ -44,6 +46,10 @@ ColumnsT = TypeVarTuple("ColumnsT")
 
 
 _COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
+
+_LATER = aliased(RecordRow)
+IS_SUPERSEDED = exists().where(_LATER.saga == RecordRow.saga, _LATER.started > RecordRow.started)
+"""Whether a later saga has a record under the same id."""
 
 # These are built once: each append runs them, and building a statement takes as long as running it.
 _FIND_RECORDS = select(RecordRow.saga, RecordRow.execution, RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(
@@ -213,7 +219,7 @@ def _row_of(stored: StoredSagaRecord, record: _RecordColumns) -> dict[str, objec
 
 
 def remove(records: Collection[int], connection: Connection) -> None:
-    """Delete records with their versions, terms and claims, and subtract them from the counts."""
+    """Delete records with their versions, terms, words and claims, and subtract them from the counts."""
     is_removed = RecordRow.id.in_(records)
 
     counted_rows = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(is_removed)
@@ -226,6 +232,7 @@ def remove(records: Collection[int], connection: Connection) -> None:
         connection.execute(delete(OncePerClaimRow).filter_by(saga=saga, execution=execution))
 
     connection.execute(delete(SearchTermRow).where(SearchTermRow.record.in_(records)))
+    connection.execute(delete(WordRow).where(WordRow.record.in_(records)))
     connection.execute(delete(RecordVersionRow).where(RecordVersionRow.record.in_(records)))
     connection.execute(delete(RecordRow).where(is_removed))
 
@@ -246,20 +253,27 @@ def _change_counts(changes: Mapping[_CountKey, int], connection: Connection) -> 
             connection.execute(delete(SagaCountRow).filter_by(**group, sagas=0))
 
 
-def owned_by(scope: Scope) -> list[ColumnElement[bool]]:
-    """Build the SQL conditions that select a user's records, or a whole tenant's."""
-    conditions = [RecordRow.tenant == scope.tenant]
+def owned_by(scope: Scope | None) -> list[ColumnElement[bool]]:
+    """Build the SQL conditions that select a user's records, or a whole tenant's; with None, those of all tenants."""
+    conditions = [RecordRow.tenant == scope.tenant] if scope else []
     if isinstance(scope, Principal):
         conditions.append(RecordRow.account == scope.user)
     return conditions
 
 
-def matching(scope: Scope, search: SagaQuery, without: Collection[str]) -> Select[int]:
-    """Build the query for one page of record ids, the newest first. It skips the sagas named in ``without``."""
-    query = select(RecordRow.id).where(RecordRow.saga.not_in(without))
+def matching(scope: Scope | None, search: SagaQuery, words: Sequence[int], without: Iterable[SagaName]) -> Select[int]:
+    """Build the query for one page of record ids, the newest first. It skips the sagas named in ``without``.
+
+    ``words`` are the digests of the search's text, the rarest first.
+    """
+    query = select(RecordRow.id).where((RecordRow.saga + ":" + RecordRow.execution).not_in([*map(str, without)]))
     # Most sagas commit, so any other state narrows the search a lot.
     is_rare_state = search.state not in {None, SagaState.COMMITTED}
-    query, started = _filtered(query, scope, search, is_rare_state=is_rare_state)
+    query, started = _filtered(query, scope, search, is_rare_state=is_rare_state or bool(words))
+    if words:
+        query = query.join(WordRow, WordRow.record == RecordRow.id).where(WordRow.word == words[0])
+        query = query.where(*has_words(words[1:]))
+        started = WordRow.started
     if search.state:
         query = query.where(RecordRow.state == search.state)
     if search.after:
@@ -344,6 +358,12 @@ def has_any(terms: Collection[str]) -> ColumnElement[bool]:
     return RecordRow.id.in_(select(SearchTermRow.record).where(SearchTermRow.term.in_(terms)))
 
 
+def has_words(digests: Iterable[int]) -> list[ColumnElement[bool]]:
+    """Build the conditions that a record has all these words."""
+    other = aliased(WordRow)
+    return [exists().where(other.record == RecordRow.id, other.word == word) for word in digests]
+
+
 def lacks(term: str) -> ColumnElement[bool]:
     """Build the condition that a record does not have a search term, which most records have."""
     return ~exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term == term)
@@ -359,7 +379,7 @@ def open_holders_of(lock_digests: Collection[str]) -> Select[str]:
 
 
 def _filtered(
-    query: Select[*ColumnsT], scope: Scope, filters: SagaFilters, *, is_rare_state: bool
+    query: Select[*ColumnsT], scope: Scope | None, filters: SagaFilters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
     """Add the filters to a query, in such a way that the database starts from the most selective index.
 
@@ -377,7 +397,7 @@ def _filtered(
     if has_rare_term or (terms and not has_selective_column):
         most_selective = terms.pop(0)
         query = query.join(SearchTermRow, SearchTermRow.record == RecordRow.id)
-        query = query.where(SearchTermRow.term == most_selective, SearchTermRow.tenant == scope.tenant)
+        query = query.where(SearchTermRow.term == most_selective, SearchTermRow.tenant == RecordRow.tenant)
         started = SearchTermRow.started
 
     for term in terms:

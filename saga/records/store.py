@@ -40,12 +40,12 @@ from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.earlier_releases import queue_of_record
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
-from countermand.saga.model.ids import BATCH_QUEUE, StepId
+from countermand.saga.model.ids import BATCH_QUEUE, SagaName, StepId
 from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
-from countermand.saga.records import claims, jobs, statements
+from countermand.saga.records import claims, jobs, statements, words
 from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
 from countermand.saga.records.erased import erased_sagas
 from countermand.saga.records.search import (
@@ -71,6 +71,9 @@ _LIST_ITEM = "summary of a saga"
 _READ_AT_ONCE = 10_000
 _TERMS_PER_QUERY = 2_000
 _CACHED_RECORDS = 100_000
+
+_INDEXED_AT_ONCE = 200
+"""Versions of records whose words are added per transaction, which blocks appends too."""
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -231,10 +234,47 @@ class SagaRecordStore(ClosedSagaStore):
         return await asyncio.to_thread(swap)
 
     async def search(
-        self, client: Client, scope: Scope, search: SagaQuery, without: Collection[str] = ()
+        self, client: Client, scope: Scope | None, search: SagaQuery, without: Collection[SagaName] = ()
     ) -> list[SagaListItem]:
-        """Return a page of a user's or a tenant's sagas. The saga ids in ``without`` are skipped."""
-        return await self._list_items(client, statements.matching(scope, search, without))
+        """Return a page of the sagas of a user, a tenant or all tenants. Those in ``without`` are skipped."""
+        digests = await self._digests_of(client, search.text)
+        return await self._list_items(client, statements.matching(scope, search, digests, without))
+
+    async def with_text(self, client: Client, text: str, saga_ids: Collection[str]) -> set[SagaName]:
+        """Return those of some sagas that have all words of a text."""
+        query = select(RecordRow.saga, RecordRow.execution).where(RecordRow.saga.in_(saga_ids))
+        rows = await self._rows(query.where(*statements.has_words(await self._digests_of(client, text))))
+        return {SagaName(*row) for row in rows}
+
+    async def _digests_of(self, client: Client, text: str) -> list[int]:
+        """Return the words of a search as the index has them, the rarest first, once that has all records."""
+        if not text:
+            return []
+        key = await self.index_words(client)
+        # A text of nothing but punctuation is a word that no saga has.
+        return await self._read(partial(words.rarest_first, key.digests(words.words_in(text) or [text])), default=[])
+
+    @override
+    async def index_words(self, client: Client) -> words.WordKey:
+        while True:
+            backlog = await self._read(
+                partial(words.read_backlog, _INDEXED_AT_ONCE), default=words.Backlog(0, None, ())
+            )
+            key = words.WordKey.new()
+            if backlog.key:
+                key = await unseal(client, backlog.key, words.KEY_LOCATION, words.WordKey)
+            if not backlog.versions:
+                return key
+
+            by_leaf: dict[int, set[int]] = {}
+            for leaf, line, body, tenant, user, saga_id, execution in backlog.versions:
+                item = await unseal(
+                    client, line, location_of(_LIST_ITEM, tenant, user, saga_id, execution), SagaListItem
+                )
+                saga = await unseal(client, body, location_of(_BODY, tenant, user, saga_id, execution), ClosedSaga)
+                names = (saga_id, user, saga.thread, item.summary)
+                by_leaf[leaf] = key.digests(words.words_of(names, (*saga.steps, *saga.repeated)))
+            await self._write(partial(words.add, backlog, await seal(client, key, words.KEY_LOCATION), by_leaf))
 
     async def by_end(
         self,
@@ -286,7 +326,7 @@ class SagaRecordStore(ClosedSagaStore):
             self._unindexed_terms[saga_id, execution] = _effect_terms_of(saga)
         return self._unindexed_terms.get((saga_id, execution), set[str]())
 
-    async def list_items_of(self, client: Client, scope: Scope, saga_ids: Collection[str]) -> list[SagaListItem]:
+    async def list_items_of(self, client: Client, scope: Scope | None, saga_ids: Collection[str]) -> list[SagaListItem]:
         """Return the list items of the sagas with these ids that belong to ``scope``, the newest first."""
         if not saga_ids:
             return []
@@ -295,7 +335,9 @@ class SagaRecordStore(ClosedSagaStore):
         query = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
         rows = await self._rows(query)
         owned = [
-            record for record, tenant, user in rows if Ownership.of(Principal(user=user, tenant=tenant)).may_read(scope)
+            record
+            for record, tenant, user in rows
+            if scope is None or Ownership.of(Principal(user=user, tenant=tenant)).may_read(scope)
         ]
         return await self._list_items(client, owned)
 
@@ -378,18 +420,19 @@ class SagaRecordStore(ClosedSagaStore):
         """
         location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
         rows = await self._rows(
-            select(RecordRow.id, RecordRow.started, RecordVersionRow.line, *location_columns)
+            select(RecordRow.id, RecordRow.started, statements.IS_SUPERSEDED, RecordVersionRow.line, *location_columns)
             .join(RecordVersionRow, RecordVersionRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
             .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), RecordVersionRow.decided, RecordVersionRow.leaf)
         )
 
         items: dict[int, SagaListItem] = {}
-        for record, started, sealed, tenant, account, saga, execution in rows:
+        for record, started, is_superseded, sealed, tenant, account, saga, execution in rows:
             item = await unseal(client, sealed, location_of(_LIST_ITEM, tenant, account, saga, execution), SagaListItem)
             first_item = items.get(record, item)
             latest = {"state": item.state, "cause": item.cause, "started": EPOCH + timedelta(microseconds=started)}
-            items[record] = first_item.model_copy(update=latest)
+            of_row = {"tenant": tenant, "execution": execution, "is_superseded": is_superseded}
+            items[record] = first_item.model_copy(update=latest | of_row)
         return list(items.values())
 
     async def _read(self, query: Callable[[Connection], T], *, default: T) -> T:
@@ -463,6 +506,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     item = SagaListItem(
         **contents.model_dump(),
         id=saga.id,
+        task_queue=saga.task_queue,
         user=saga.principal.user,
         state=saga.state,
         cause=saga.cause,

@@ -169,7 +169,7 @@ async def sweep_activity(request: SweepInput) -> SweepResult:
 
 async def _sweep_and_report(client: Client, request: SweepInput) -> SweepResult:
     swept = await sweep(client, request)
-    await _delete_expired_records(client)
+    await _maintain_records(client)
     await _publish_gauges(client, swept)
     for alert in (*swept.problems, *swept.stuck):
         _logger.error("needs a person: %s", alert)
@@ -192,12 +192,15 @@ async def _publish_gauges(client: Client, swept: SweepResult) -> None:
         meter.create_gauge(name, description).set(count)
 
 
-async def _delete_expired_records(client: Client) -> None:
+async def _maintain_records(client: Client) -> None:
+    """Delete expired records, and index new ones, for a few seconds. The next sweep continues."""
     if records := closed_sagas_of(client):
         try:
             await asyncio.wait_for(records.delete_expired(), timeout=5)
-        except Exception as error:  # noqa: BLE001 - recovery must not depend on the database; the next sweep continues
-            _logger.warning("not all expired records were deleted: %r", error)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(records.index_words(client), timeout=5)
+        except Exception as error:  # noqa: BLE001 - recovery must not depend on the database
+            _logger.warning("not all records were deleted or indexed: %r", error)
 
 
 # The sweeps of a worker.

@@ -12,7 +12,7 @@ from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.reports import LASTING, CompensationStatus, SagaState
 from countermand.saga.model.types import CallOutcome, EffectKind
 
-_NEED_A_REASON = {ResidualAction.DONE_BY_HAND, ResidualAction.GIVE_UP, ResidualAction.ACCEPT}
+NEED_A_REASON = {ResidualAction.DONE_BY_HAND, ResidualAction.GIVE_UP, ResidualAction.ACCEPT}
 
 
 class Residuals:
@@ -22,12 +22,16 @@ class Residuals:
         steps: In order. The list is shared with whoever runs their undos.
         final_state: The saga's state once no residual is left.
         is_revoked: Whether the saga had committed. Its irreversible steps are then expected to remain.
+        giving_up_settles: False only in a history in which a saga with a given-up step still needs attention.
     """
 
-    def __init__(self, steps: list[SagaStep], final_state: SagaState, *, is_revoked: bool) -> None:
+    def __init__(
+        self, steps: list[SagaStep], final_state: SagaState, *, is_revoked: bool, giving_up_settles: bool = True
+    ) -> None:
         self.steps = steps
         self.final_state = final_state
         self.is_revoked = is_revoked
+        self.giving_up_settles = giving_up_settles
 
     @property
     def held(self) -> list[SagaStep]:
@@ -43,6 +47,9 @@ class Residuals:
     def state(self) -> SagaState:
         """The saga's state, as its steps and the operators' decisions make it now."""
         state = rollback_state(self.steps, revoked=self.is_revoked)
+        if self.giving_up_settles and self.held and not self.unresolved:
+            # Operators have left all that remains. That takes nothing from a saga whose effects stay anyway.
+            return self.final_state if self.final_state in LASTING else SagaState.PARTLY_COMPENSATED
         # A saga that keeps its calls leaves effects anyway, so an accepted conflict does not change its state.
         is_kept = state is SagaState.PARTLY_COMPENSATED and self.final_state is SagaState.KEPT
         return self.final_state if state is SagaState.COMPENSATED or is_kept else state
@@ -108,16 +115,26 @@ class Residuals:
         if step is None:
             held = ", ".join(str(step.no) for step in self.held)
             return f"step {decision.step_no} has no residual: choose one of these steps: {held}"
-        if decision.choice in _NEED_A_REASON and not decision.reason.strip():
+        if decision.choice in NEED_A_REASON and not decision.reason.strip():
             return f"--{decision.choice.replace('_', '-')} requires a --reason: it is recorded in the audit log"
-        match decision.choice:
+        return self._why_not(decision.choice, step)
+
+    def choices(self) -> dict[int, tuple[ResidualAction, ...]]:
+        """What an operator may decide now, by the step's number."""
+        return {
+            step.no: tuple(choice for choice in ResidualAction if self._why_not(choice, step) is None)
+            for step in reversed(self.unresolved)
+        }
+
+    def _why_not(self, choice: ResidualAction, step: SagaStep) -> str | None:
+        match choice:
             case ResidualAction.ACCEPT if not self.is_intact():
                 return (
                     "--accept needs a saga that has stopped at a step that can't be undone, with no step undone, "
                     "in doubt, doubled, given up or revoked: use --retry, --done-by-hand or --give-up"
                 )
             case ResidualAction.KEEP | ResidualAction.OVERWRITE:
-                return _why_no_conflict(step, overwrites=decision.choice is ResidualAction.OVERWRITE)
+                return _why_no_conflict(step, overwrites=choice is ResidualAction.OVERWRITE)
             case ResidualAction.RETRY:
                 return _why_no_retry(step, self.steps)
             case _:
@@ -172,6 +189,6 @@ def _why_no_retry(step: SagaStep, steps: Sequence[SagaStep]) -> str | None:
         return f"step {blocker.no} ({blocker.tool.name}) can no longer be undone: decide that first"
     # Without a result, the undo of a call's second effect could hit the one that has to remain.
     is_unidentified = step.call.is_extra_effect and step.forward.outcome is CallOutcome.UNKNOWN
-    if step.tool.undo is None or is_unidentified:
+    if step.tool.undo is None or is_unidentified or step.in_doubt:
         return f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up"
     return None

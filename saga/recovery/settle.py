@@ -84,7 +84,9 @@ class SettleSaga:
         if start.cause is not None:
             self._ledger.fail(start.cause)
         final_state = start.final_state or self._ledger.state_once_undone
-        self._residuals = Residuals(self._steps, final_state, is_revoked=start.is_revoked)
+        self._residuals = Residuals(
+            self._steps, final_state, is_revoked=start.is_revoked, giving_up_settles=workflow.patched("give-up-settles")
+        )
 
         self._first_report: SagaReport | None = None
         self._is_sealed = True
@@ -411,8 +413,10 @@ class SettleSaga:
 
     @workflow.query(name=RESIDUALS_REPORT)
     def report(self) -> ResidualsReport:
-        """The saga's report, and this segment's decisions."""
-        return ResidualsReport(saga=self._saga_report(), decisions=tuple(self._decisions))
+        """The saga's report, this segment's decisions, and those that it would admit now."""
+        return ResidualsReport(
+            saga=self._saga_report(), decisions=tuple(self._decisions), choices=self._residuals.choices()
+        )
 
     def _saga_report(self) -> SagaReport:
         # While the first round runs, a step may look as if it waited for an operator.
@@ -444,10 +448,7 @@ async def _record_manual_undo(step: SagaStep, decision: ResidualDecision) -> str
     if step.tool.probe is not None and step.undo.conflict is None and not decision.despite_probe:
         answer = (await call_probe(step)).answer
     if answer in {ProbeAnswer.LANDED, ProbeAnswer.INCOMPLETE}:
-        return (
-            f"{NOT_RECORDED}: the probe of {step.tool.name} still finds the effect. If it can't see an undo by hand, "
-            "run 'countermand saga resolve' with --despite-probe"
-        )
+        return f"{NOT_RECORDED}: the probe of {step.tool.name} still finds the effect"
 
     is_confirmed = answer is ProbeAnswer.NOT_LANDED
     step.undo.resolve_manually(decision.by, is_verified=is_confirmed)

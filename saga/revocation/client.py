@@ -115,12 +115,15 @@ def in_a_sentence(status: RevocationJobStatus) -> str:
     if not status.preview.count and not status.is_working:
         return "No saga will be undone."
     if status.confirmation is None:
-        return _describe_totals(status.preview, _IN_PREVIEW, money_label="Money to return")
-    # The totals leave out the sagas that are not fully undone, whose payments may have been refunded.
-    is_exact = status.done.sagas.keys().isdisjoint({SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION})
-    return _describe_totals(
-        status.done, _IN_REPORT, money_label="Money returned" if is_exact else "Money returned, at least"
-    )
+        return _describe_totals(status.preview, _IN_PREVIEW, money_label=money_label_of(status))
+    return _describe_totals(status.done, _IN_REPORT, money_label=money_label_of(status))
+
+
+def money_label_of(status: RevocationJobStatus) -> str:
+    """What the money in a job's totals is. They leave out the sagas that are not fully undone, and may be refunded."""
+    if status.confirmation is None:
+        return "Money to return"
+    return "Money returned" if status.done.is_settled and not status.done.has_steps_left else "Money returned, at least"
 
 
 def _describe_totals(totals: RevocationTotals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
@@ -423,7 +426,17 @@ async def follow(
             sagas.append(saga)
             if len(sagas) == _SHOWN_SAGAS:
                 break
-    return RevocationReport(**dict(status), sagas=tuple(sagas))
+    return RevocationReport(**dict(await with_current_totals(client, status)), sagas=tuple(sagas))
+
+
+async def with_current_totals(client: Client, status: RevocationJobStatus) -> RevocationJobStatus:
+    """Count the sagas of a finished job again, if retries or operators may have settled some since."""
+    if status.phase is not JobPhase.DONE or status.done.is_settled:
+        return status
+    done = RevocationTotals()
+    async for saga in revocation_lines(client, status):
+        done = done.plus(saga)
+    return status.model_copy(update={"done": done})
 
 
 async def revocation_lines(client: Client, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:

@@ -199,11 +199,18 @@ class RevocationTotals(FrozenModel):
         sagas: The number of sagas by their ``outcome``.
         steps: The number of their steps by expected outcome.
         money: What the undos return, in minor units by currency. In a job, those of the sagas whose undos have ended.
+        has_steps_left: Whether ``money`` leaves out a saga of which an operator has left a step.
     """
 
     sagas: dict[str, int] = Field(default_factory=dict[str, int])
     steps: dict[ExpectedOutcome, int] = Field(default_factory=dict[ExpectedOutcome, int])
     money: dict[str, int] = Field(default_factory=dict[str, int])
+    has_steps_left: bool = Field(default=False, exclude_if=lambda has_left: not has_left)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no saga is still being undone, or needs attention."""
+        return self.sagas.keys().isdisjoint({SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION})
 
     @property
     def count(self) -> int:
@@ -218,12 +225,16 @@ class RevocationTotals(FrozenModel):
     def plus(self, saga: SagaPreview) -> "RevocationTotals":
         """The totals with one more saga."""
         money = Counter(self.money)
-        if saga.outcome in {ExpectedOutcome.UNDO, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
+        # The step that was left may be the payment.
+        has_step_left = any(step.is_undone is False for step in saga.steps)
+        is_undone = saga.outcome in {ExpectedOutcome.UNDO, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+        if is_undone and not has_step_left:
             money.update(saga.money)
         return RevocationTotals(
             sagas=Counter(self.sagas) + Counter([saga.outcome]),
             steps=Counter(self.steps) + Counter(step.prospect for step in saga.steps),
             money=money,
+            has_steps_left=self.has_steps_left or has_step_left,
         )
 
 

@@ -245,7 +245,7 @@ async def test_an_open_saga_ends_on_its_build_while_a_release_renames_its_node_a
     assert (len(stack.workers()), stack.workers() & old) == (2, set())
     stack.countermand("doctor")
     # The new build reads and undoes what the old one has done, and continues its conversations.
-    stack.countermand(f"saga revoke {waiting} --reason test", codes=(3,))
+    stack.countermand(f"saga revoke {waiting} --reason test --yes")
     assert await stack.booked("Askim") == []
     assert await stack.outcome(await stack.order("Gent")) == "committed"
     assert await stack.made_by("Gent") == {"second", "third"}

@@ -2,9 +2,9 @@
 
 The command has three forms:
 
-- ``revoke SAGA`` undoes that saga at once, unless it has a conflict or needs a second person.
-- ``revoke --batch relabel-7``, or with other filters, starts a ``RevocationJob``, which previews the undos of the
-  chosen sagas. The command shows the preview, and the job runs the undos once that is confirmed.
+- ``revoke SAGA``, or ``revoke --batch relabel-7`` and other filters, starts a ``RevocationJob``, which previews the
+  undos of the chosen sagas. The command shows the preview, and the job runs the undos once that is confirmed.
+- ``revoke SAGA --despite-conflicts`` undoes at once what such a job would leave whole.
 - ``revoke --job ID`` returns to an earlier job, to confirm, continue, stop or show it.
 """
 
@@ -49,6 +49,7 @@ from countermand.cli.terminal.console import (
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.reports import SagaReport
+from countermand.saga.recovery.revoking import unless_stuck
 from countermand.saga.revocation.client import (
     ProgressCallback,
     RevocationReport,
@@ -70,6 +71,8 @@ _SHOWN_UNDOS = 10
 
 _PROGRESS_EVERY = 5.0
 """Seconds between two lines of progress."""
+
+_NEEDS_TOOLS = "this needs a process with the sagas' tools, which --graph app:agent starts on the embedded servers"
 
 _JSON_TEXT = re.compile(r'[\[{][\s\[{]*"')
 """The beginning of a JSON object, or of an array of objects or texts."""
@@ -97,7 +100,9 @@ class FilterOptions:
         None
     )
     until: Annotated[datetime | None, Parameter(help="Begun before this time.")] = None
-    tenant: Annotated[str | None, Parameter(help="Whose sagas. Default: the tenant 'default'.")] = None
+    tenant: Annotated[str | None, Parameter(help="The sagas of this tenant. A revocation's default is 'default'.")] = (
+        None
+    )
 
     @property
     def given(self) -> dict[str, object]:
@@ -112,7 +117,7 @@ class FilterOptions:
 
 
 async def revoke(
-    saga_id: Annotated[str | None, Parameter(help="One saga, which is revoked without a preview.")] = None,
+    saga_id: Annotated[str | None, Parameter(help="One saga, by its id or that of its order.")] = None,
     /,
     *,
     filters: FilterOptions = FilterOptions(),
@@ -123,7 +128,7 @@ async def revoke(
     dry_run: Annotated[bool, Parameter(help="Only show the preview.")] = False,
     yes: Annotated[bool, Parameter(help="Confirm the preview without asking.")] = False,
     despite_conflicts: Annotated[
-        bool, Parameter(help="With only an id: undo the steps up to the first conflict, to decide that afterwards.")
+        bool, Parameter(help="With only an id: skip the preview, and undo the steps up to the first conflict.")
     ] = False,
     csv: Annotated[Path | None, Parameter(help="Write every step of the preview or the report to this file.")] = None,
     graph: GraphChoice = None,
@@ -131,7 +136,7 @@ async def revoke(
     reason: Annotated[str, Parameter(help="Why.")] = "revoked by an operator",
     json_output: Json = False,
 ) -> int:
-    """Undo committed sagas. With filters, it shows a preview and asks first. Nothing is undone twice.
+    """Undo committed sagas. It shows a preview and asks first. Nothing is undone twice.
 
     A chosen saga is left whole if somebody has changed its objects since; the command then exits with 4. Ctrl-C stops
     the job, and --job continues it.
@@ -142,18 +147,18 @@ async def revoke(
     actor = f"operator:{who}"
     chosen = _chosen_by(filters, last=last, after=after)
     _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)
-    needs_preview = bool(chosen.keys() - {"tenant"} or dry_run or csv)
-    if saga_id and not needs_preview:
+    is_one_saga = bool(saga_id) and chosen.keys() <= {"tenant"}
+    _check_options(csv, despite_conflicts=despite_conflicts, revokes_one=is_one_saga and not dry_run)
+    if saga_id and despite_conflicts:
         scope = _selection(chosen, saga_id).scope
         async with temporal_client(serve_local_undos(graph)) as client:
             revoking = revoke_saga(
-                client, saga_id, by=who, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
+                client, saga_id, by=who, actor=actor, reason=reason, scope=scope, despite_conflicts=True
             )
             report = await with_hint(stderr(), NEEDS_WORKER, revoking)
         _show_revoked(saga_id, report, as_json=json_output)
         return exit_code_of(report.state)
 
-    _check_options_of_job(csv, despite_conflicts=despite_conflicts)
     # ``--job`` may only show a job, so it needs no terminal. Without one, ``_is_confirmed`` then confirms nothing.
     needs_prompt = not (dry_run or yes or job)
     if needs_prompt and not sys.stdin.isatty():
@@ -167,11 +172,12 @@ async def revoke(
         if stop:
             await stop_revoke(client, job_id)
 
-        found = await _with_progress(
-            lambda progress: follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
-        )
+        previewing = _with_progress(lambda progress: follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING}))
+        found = await unless_stuck(client, job_id, previewing, _NEEDS_TOOLS)
         if not json_output:
             await show_revocation(client, found, stdout())
+
+        _check_count(found, graph, is_one_saga=is_one_saga and yes)
 
         may_undo = not dry_run and not stop
         if may_undo and _is_confirmed(found, yes=yes):
@@ -198,11 +204,18 @@ def _check_form(*, chooses_sagas: bool, job: str | None, stop: bool) -> None:
         raise CommandError("name a saga, choose sagas with filters such as --batch, or pass only --job", USAGE)
 
 
-def _check_options_of_job(csv: Path | None, *, despite_conflicts: bool) -> None:
-    if despite_conflicts:
-        raise CommandError("--despite-conflicts is for one saga: pass its id, and no filter or preview", USAGE)
+def _check_options(csv: Path | None, *, despite_conflicts: bool, revokes_one: bool) -> None:
+    if despite_conflicts and (csv or not revokes_one):
+        raise CommandError("--despite-conflicts is for one saga: pass its id, and no filter, --dry-run or --csv", USAGE)
     if csv is not None:
         check_output_folder(csv, "--csv")
+
+
+def _check_count(found: RevocationJobStatus, graph: str | None, *, is_one_saga: bool) -> None:
+    """An id of a provider, such as a customer's, may be in many sagas. Whoever names one saga must not revoke those."""
+    if is_one_saga and found.preview.count > 1:
+        advice = f"name one by its own id, or undo all with '{_job_command(found.id, graph)}'"
+        raise CommandError(f"{found.preview.count:,} sagas have this id, so nothing was undone: {advice}", USAGE)
 
 
 def _chosen_by(filters: FilterOptions, *, last: bool, after: str | None) -> dict[str, object]:
@@ -256,7 +269,7 @@ def _show_revoked(saga_id: str, report: SagaReport, *, as_json: bool) -> None:
     else:
         stdout().print(f"{saga_id}: {report.state}")
         for residual in report.residuals:
-            stdout().print(f"  not undone: step {residual.step_no}, {one_line(residual.message)}")
+            stdout().print(f"  not undone: step {residual.step_no}, {one_line(residual.for_operator().message)}")
 
 
 async def run_job(

@@ -1,7 +1,7 @@
 """``countermand saga``: list and show sagas, and make an operator's decisions about them."""
 
 import asyncio
-from datetime import datetime
+import shlex
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
@@ -9,15 +9,17 @@ from pydantic import ValidationError
 from rich.table import Table
 from temporalio.client import Client
 
+from countermand.application.lists import Page, as_listed, find_sagas
+from countermand.cli.commands.chat.display import how_to_grant
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import GraphChoice, serve_local_undos
 from countermand.cli.options.sagas import (
     NEEDS_WORKER,
     By,
+    Limit,
     SagaId,
     own_queues,
     reading_client,
-    resolve_options,
     temporal_client,
     who_decides,
 )
@@ -38,11 +40,12 @@ from countermand.cli.terminal.console import (
 from countermand.runtime.client import load_approver, options_of
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import all_steps
-from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.exception_formatting import as_one_line, counted
+from countermand.saga.model.ids import application_of
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import CauseKind, CompensationStatus, Residual, SagaState
@@ -56,19 +59,23 @@ from countermand.saga.model.types import (
     SagaOptions,
 )
 from countermand.saga.records.listing import search_sagas
-from countermand.saga.records.search import SagaListItem, SagaQuery, amount_of
+from countermand.saga.records.search import SagaListItem, SagaQuery, amount_of, call_in_words, result_in_words
 from countermand.saga.recovery.completion_delivery import complete as complete_step
+from countermand.saga.recovery.guidance import Offer, decision_in_words, guidance_for, offers_for, outcome_of
 from countermand.saga.recovery.janitor import SweepInput, janitor_health, sweep
 from countermand.saga.recovery.reconcile import ReconciliationReport, RepairReport, repair
 from countermand.saga.recovery.reconcile import reconcile as compare
-from countermand.saga.recovery.saga_reader import SagaDetail, list_sagas, read_saga
+from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
 from countermand.saga.recovery.send import after_first_round, decide
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stuck_workflows
 from countermand.saga.workflows.model_calls import usage_in
+from countermand.servers.access.users import account_of
 from countermand.settings import Settings
 
 _WATCH_INTERVAL = 10
 """Seconds between two sweeps of ``recover --watch``."""
+
+_INDEXING = "Still searching. The first search after an upgrade has to index all earlier sagas."
 
 
 # ``countermand saga recover``: run the janitor's sweep now, or show its status.
@@ -243,83 +250,81 @@ saga.command(revoke)
 
 @saga.command(name="list")
 async def list_(
-    *,
+    *text: Annotated[str, Parameter(help="Words to find: an order's number, a user, an address, a line or a batch.")],
     state: Annotated[SagaState | None, Parameter(help="Only sagas in this state.")] = None,
     filters: FilterOptions = FilterOptions(),  # noqa: B008 - frozen
-    limit: Annotated[int, Parameter(help="Maximum number of sagas.")] = 50,
+    limit: Limit = 50,
     json_output: Json = False,
 ) -> int:
-    """List sagas, newest first. With filters, it lists only those with effects, and says what they did.
+    """List or search the sagas that have made a change, newest first, in all tenants unless you name one.
 
-    Example: countermand saga list --state needs_attention
+    Example: countermand saga list 57123
     """
-    if filters.given:
-        return await _search(filters, state, limit, as_json=json_output)
+    given = filters.given
+    try:
+        scope = TenantScope.model_validate({"tenant": given.pop("tenant")}) if "tenant" in given else None
+        search = SagaQuery.model_validate({**given, "text": " ".join(text), "state": state})
+    except ValidationError as error:
+        raise CommandError(as_one_line(error), USAGE) from error
+
     async with reading_client() as (client, has_workers):
-        lines = await list_sagas(client, state=state, limit=limit)
+        # The limit of a search is for requests over HTTP.
+        found = await _search(client, scope, search.model_copy(update={"limit": limit}))
         janitor = await janitor_health(client) if has_workers else None
     if json_output:
-        print_json([line.model_dump(mode="json") for line in lines])
-        return COMMITTED
-    table = Table("saga", "state", "running", "started (UTC)", "seconds")
-    for line in lines:
-        seconds = f"{(line.closed - line.started).total_seconds():.2f}" if line.closed else ""
-        running = "yes" if line.running else ""
-        table.add_row(line.id, line.state, running, f"{line.started:%Y-%m-%d %H:%M:%S}", seconds)
-    stdout().print(table if lines else "No sagas found.")
-    if janitor and janitor.problem:
+        print_json([*map(as_listed, found.items)])
+    else:
+        stdout().print(_as_table(found.items) if found.items else "No sagas found.")
+    if found.has_more:
+        stderr().print(f"There are more than {limit:,}: narrow the search, or raise --limit.", style="yellow")
+    if janitor and janitor.problem and not json_output:
         stderr().print(f"warning: {janitor.problem}", style="yellow")
     return COMMITTED
 
 
-async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *, as_json: bool) -> int:
-    """List the sagas that match filters. This searches the records, whereas the plain list asks only Temporal."""
-    given = filters.given
-    tenant = given.pop("tenant", ANONYMOUS.tenant)
-    try:
-        scope = TenantScope.model_validate({"tenant": tenant})
-        search = SagaQuery.model_validate({**given, "state": state})
-    except ValidationError as error:
-        raise CommandError(as_one_line(error), USAGE) from error
+async def _search(client: Client, scope: TenantScope | None, search: SagaQuery) -> Page[SagaListItem]:
+    issuer = Settings().oidc_issuer
+    accounts = [account_of(issuer, search.text)] if issuer else []
+    return await with_hint(stderr(), _INDEXING, find_sagas(client, scope, search, accounts))
 
-    lines: list[SagaListItem] = []
-    async with reading_client() as (client, _):
-        while len(lines) < limit:
-            page = await search_sagas(client, scope, search)
-            if not page:
-                break
-            lines += page[: limit - len(lines)]
-            search = search.model_copy(update={"after": page[-1].started, "after_id": page[-1].id})
 
-    if as_json:
-        # The ``terms`` are the words by which the search finds a saga, and no part of its description.
-        print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
-        return COMMITTED
-    table = Table("saga", "state", "user", "started (UTC)", "what it did")
-    for line in lines:
-        is_revoked = line.cause is not None and line.cause.kind is CauseKind.REVOKED
-        shown_state = f"{line.state} (revoked)" if is_revoked else line.state
-        table.add_row(line.id, shown_state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
-    stdout().print(table if lines else "No sagas found.")
-    return COMMITTED
+def _as_table(sagas: list[SagaListItem]) -> Table:
+    table = Table("saga", "state", "user", "application", "started (UTC)", "what it did")
+    for item in sagas:
+        is_revoked = item.cause is not None and item.cause.kind is CauseKind.REVOKED
+        tenant = "" if item.tenant == ANONYMOUS.tenant else f" ({item.tenant})"
+        table.add_row(
+            item.name,
+            f"{item.state} (revoked)" if is_revoked else item.state,
+            f"{item.user or ''}{tenant}",
+            application_of(item.task_queue),
+            f"{item.started:%Y-%m-%d %H:%M:%S}",
+            one_line(item.summary),
+        )
+    return table
 
 
 @saga.command
-async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
-    """Show a saga's steps and their timing. The exit code corresponds to its state.
+async def show(
+    saga_id: Annotated[str, Parameter(help="The saga's id, or an id that only it has, such as its order's number.")],
+    /,
+    *,
+    json_output: Json = False,
+) -> int:
+    """Show what a saga has done, why it is in its state, and what to do next. The exit code corresponds to that state.
 
     Example: countermand saga show chat-1a2b3c4d/t2
     """
     async with reading_client() as (client, has_workers):
-        detail = await read_saga(client, saga_id, queries=has_workers)
-        usage_by_model = await usage_in(client, saga_id)
-        tools = tools_of(client)
+        detail = await _read_by_any_id(client, saga_id, queries=has_workers)
+        usage_by_model = await usage_in(client, detail.id)
+        described = await tools_for(client, detail.id)
 
     if json_output:
         usage: JsonObject = {model: used.model_dump(mode="json") for model, used in usage_by_model.items()}
         print_json({**detail.model_dump(mode="json"), "usage": usage})
     else:
-        _show_saga(detail, tools)
+        _show_saga(detail, tools_of(client), described)
         for model, used in usage_by_model.items():
             stdout().print(f"{model}: {used}")
 
@@ -329,48 +334,62 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
     return exit_code_of(detail.state)
 
 
-def _show_saga(detail: SagaDetail, tools: Toolset) -> None:
-    """Print a saga's state and a table of its steps, followed by whatever it waits for or has left undone."""
+async def _read_by_any_id(client: Client, given: str, *, queries: bool) -> SagaDetail:
+    try:
+        return await read_saga(client, given, queries=queries)
+    except SagaNotFound:
+        found = await search_sagas(client, None, SagaQuery.model_construct(id=given, limit=2)) if given else []
+        if len(found) != 1:
+            raise
+        return await read_saga(client, found[0].name, queries=queries)
+
+
+def _show_saga(detail: SagaDetail, tools: Toolset, described: Toolset) -> None:
+    """Print a saga's state and its steps, whatever it waits for or has left undone, and the next step.
+
+    Only the ``tools`` know their money. The ``described`` ones know their summaries without the application's code.
+    """
     console = stdout()
     running = ", running" if detail.running else ""
     console.print(f"{detail.id}: {detail.state or 'unknown'}{running}")
-    if detail.cause:
-        console.print(f"cause: {detail.cause.kind}, {one_line(detail.cause.explanation)}")
+    guidance = guidance_for(detail.state, detail.cause, detail.residuals)
+    console.print(one_line(f"{guidance.cause} {guidance.meaning} {guidance.remains}"), soft_wrap=True)
 
-    began = min((step.started for step in detail.steps if step.started), default=None)
-    table = Table("step", "tool", "agent", "outcome", "undo", "order", "at", "seconds", "money")
+    table = Table("step", "tool", "about", "returned", "outcome", "undo", "seconds", "money")
     for step in detail.steps:
-        table.add_row(*_row(step, began, tools))
+        table.add_row(*_row(step, tools, described))
     console.print(table)
 
     _show_step_details(detail)
-    for replacement in detail.replacements:
-        console.print(one_line(str(replacement)), soft_wrap=True)
-    for wait in detail.lock_waits:
-        console.print(one_line(str(wait)), style="yellow")
-    for pending in detail.pending:
-        console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
-    for residual in detail.residuals:
-        _show_residual(detail, residual)
+    waits = [*detail.lock_waits, *(f"{pending.key}: {pending}" for pending in detail.pending)]
+    waits += [f"{request.tool} waits for an approval: {how_to_grant(request)}" for request in detail.approvals]
+    for wait in waits:
+        console.print(one_line(str(wait)), style="yellow", soft_wrap=True)
+    offers = offers_for(detail.residuals, detail.choices)
+    for residual in reversed(detail.residuals):
+        _show_residual(detail, residual.for_operator(), offers[residual.step_no])
+    console.print(f"Next: {guidance.next_step}", soft_wrap=True)
 
 
 def _show_step_details(detail: SagaDetail) -> None:
-    console = stdout()
+    lines: list[str] = []
     for step in detail.steps:
         if step.call.locks:
-            console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
+            lines.append(f"locks of step {step.no}: {', '.join(step.call.locks)}")
         if step.call.resends:
-            console.print(f"resends of step {step.no} without a key: {step.call.resends}")
+            lines.append(f"resends of step {step.no} without a key: {step.call.resends}")
         if step.vouched_by:
-            console.print(f"step {step.no}: {step.vouched_by} has vouched that its effect is gone")
-    for repeat in detail.repeated:
-        console.print(f"step {repeat.no}: {repeat.tool} was done before, and was not repeated")
+            lines.append(f"step {step.no}: {step.vouched_by} has vouched that its effect is gone")
+    lines += [f"step {repeat.no}: {repeat.tool} was done before, and was not repeated" for repeat in detail.repeated]
+    lines += [*map(str, detail.replacements), *map(decision_in_words, detail.decisions)]
+    for line in lines:
+        stdout().print(one_line(line), soft_wrap=True)
 
 
-def _show_residual(detail: SagaDetail, residual: Residual) -> None:
-    """Show what an operator needs to find an effect at its provider, and the command that decides it."""
+def _show_residual(detail: SagaDetail, residual: Residual, offers: list[Offer]) -> None:
+    """Show what an operator needs to find an effect at its provider, and the commands that decide it."""
     console = stdout()
-    console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
+    console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red", soft_wrap=True)
 
     lines: list[str] = []
     if residual.conflict:
@@ -378,17 +397,17 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
     for step in detail.steps:
         if step.call.step_key == residual.key:
             lines.append(f"arguments: {in_words(shown_fields(step.args))}")
-            lines.append(f"result: {_result_in_words(step.result)}")
+            lines.append(f"result: {_result_in_full(step.result)}")
             lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
-    choices = resolve_options(residual)
-    if detail.state is SagaState.NEEDS_ATTENTION and choices:
-        lines.append(f"next: countermand saga resolve {detail.id} {residual.step_no} {choices}")
+    for offer in offers:
+        option = f"--{offer.choice.replace('_', '-')}{' --reason TEXT' if offer.needs_reason else ''}"
+        lines.append(f"{offer.label}: countermand saga resolve {shlex.quote(detail.id)} {residual.step_no} {option}")
 
     for line in lines:
         console.print(f"  {one_line(line)}", soft_wrap=True)
 
 
-def _result_in_words(result: JsonObject | None) -> str:
+def _result_in_full(result: JsonObject | None) -> str:
     if result is None:
         return "none"
     fields = shown_fields(result)
@@ -398,19 +417,16 @@ def _result_in_words(result: JsonObject | None) -> str:
     return in_words(fields)
 
 
-def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:
-    """Return a step's cells in the table of ``saga show``. ``began`` is the start of the saga's first step."""
-    seconds = f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else ""
-    offset = f"+{(step.started - began).total_seconds():.2f}" if step.started and began else ""
+def _row(step: RecordedStep, tools: Toolset, described: Toolset) -> list[str]:
+    """Return a step's cells in the table of ``saga show``."""
     return [
         str(step.no),
         step.tool,
-        step.call.agent or "",
+        one_line(call_in_words(step, described)),
+        one_line(result_in_words(step)),
         _shown_outcome(step),
         f"{step.compensation}, verified" if step.verified else step.compensation,
-        str(step.undo_no or ""),
-        offset,
-        seconds,
+        f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else "",
         str(amount_of(step, tools) or ""),
     ]
 
@@ -439,7 +455,7 @@ async def resolve(
     overwrite: Annotated[bool, Parameter(help="In a conflict: undo the call over the other change.")] = False,
     done_by_hand: Annotated[bool, Parameter(help="Vouch that its effect is gone; requires --reason.")] = False,
     despite_probe: Annotated[bool, Parameter(help="With --done-by-hand: also if its probe finds the effect.")] = False,
-    give_up: Annotated[bool, Parameter(help="Keep the effect; requires --reason.")] = False,
+    give_up: Annotated[bool, Parameter(help="Leave the effect in place; requires --reason.")] = False,
     accept: Annotated[
         bool, Parameter(help="Keep all effects, and count the saga as committed; requires --reason.")
     ] = False,
@@ -479,7 +495,9 @@ async def resolve(
     if json_output:
         print_json(decided.model_dump(mode="json"))
     else:
-        stdout().print(f"{saga_id} step {step}: {one_line(decided.detail)}")
+        stdout().print(f"{saga_id} step {step}: {one_line(outcome_of(decision, decided))}", soft_wrap=True)
+        if decided.detail.startswith(NOT_RECORDED):
+            stdout().print("If the probe can't see an undo by hand, add --despite-probe.")
     return COMMITTED if decided.settled else NEEDS_ATTENTION
 
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from cyclopts import Parameter
+from cyclopts import Parameter, validators
 from temporalio.client import Client
 
 from countermand.agents.batch.client import queue_of_batches
@@ -21,9 +21,7 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import find_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, ServersAlreadyRunning
-from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.reports import Residual, ResidualStatus
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
@@ -36,6 +34,7 @@ NEEDS_WORKER = (
 )
 
 By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
+Limit = Annotated[int, Parameter(help="How many to list at most.", validator=validators.Number(gte=1, lte=10**6))]
 SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflow id.")]
 
 
@@ -90,29 +89,6 @@ def own_queues(settings: Settings) -> list[str]:
     loaded = configured_application(settings)
     queue = loaded.sagas.task_queue if loaded else settings.task_queue
     return [queue, queue_of_batches(queue)]
-
-
-def resolve_options(residual: Residual) -> str:
-    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide.
-
-    A residual has a ``conflict`` if its undo has stopped because it would overwrite another party's later change.
-    """
-    if residual.conflict is not None:
-        if residual.status is ResidualStatus.IN_EFFECT:
-            # The conflict is decided already: the other change is kept.
-            return ""
-        if residual.conflict == NOT_UNDOABLE:
-            return "--accept --reason TEXT to leave all steps, --keep to undo the others, or --overwrite to undo all"
-        # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
-        return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
-
-    by_hand = "--done-by-hand --reason TEXT"
-    choices_by_status = {
-        ResidualStatus.FAILED: f"--retry, or {by_hand}",
-        ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
-        ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
-    }
-    return choices_by_status.get(residual.status, "")
 
 
 def checked_id(option: str, value: str) -> str:

@@ -17,10 +17,11 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest, parse_turn_id
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.history.load import read_report
-from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.guidance import outcome_of
 from countermand.saga.recovery.send import decide
 from countermand.servers.access.users import GRANTS, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions, uploads
@@ -86,6 +87,7 @@ class ResolveResidualInput(SagaRefInput):
     step: int = Field(strict=True, ge=1, lt=2**31)
     choice: ResidualAction
     reason: Reason = ""
+    despite_probe: StrictBool = False
 
 
 class BatchControlInput(BatchRefInput):
@@ -194,9 +196,18 @@ async def answer(call: RequestContext, approval: ApprovalInput) -> JsonValue:
 async def resolve(call: RequestContext, resolution: ResolveResidualInput) -> JsonValue:
     """Apply an operator's decision about an effect that could not be undone."""
     decision = ResidualDecision(
-        step_no=resolution.step, choice=resolution.choice, by=call.user.name, reason=resolution.reason
+        step_no=resolution.step,
+        choice=resolution.choice,
+        by=call.user.name,
+        reason=resolution.reason,
+        despite_probe=resolution.despite_probe,
     )
-    return as_json(await decide(call.site.client, resolution.saga, decision, call.site.approver))
+    result = await decide(call.site.client, resolution.saga, decision, call.site.approver)
+    return {
+        **as_json(result),
+        "outcome": outcome_of(decision, result),
+        "probe_objects": result.detail.startswith(NOT_RECORDED),
+    }
 
 
 async def control_batch(call: RequestContext, control: BatchControlInput) -> JsonValue:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -11,28 +11,23 @@ from temporalio.client import Client
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.report import read_failures
 from countermand.agents.batch.state import BatchStatus
-from countermand.agents.batch.store import BatchNotFound, list_batches
+from countermand.application.lists import find_batches
 from countermand.saga.model.access import Scope
+from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject
-from countermand.saga.records.jobs import is_owned_by
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
-
-MAX_LISTED = 30
 
 RATE_WINDOW = 30.0
 """Seconds over which the number of lines per minute is measured."""
 
 
-async def listed(client: Client, scope: Scope, topic: TopicState) -> None:
-    """Publish the newest batches with their status."""
-    statuses: list[BatchStatus] = []
-    for batch in await list_batches(client, is_owned_by(scope), limit=MAX_LISTED):
-        # It may have been erased since it was listed.
-        with suppress(BatchNotFound):
-            statuses.append(await batches.status(client, batch))
-    topic.put("batches", [*map(_status, statuses)])
+async def listed(count: int, client: Client, scope: Scope, topic: TopicState) -> None:
+    """Publish a tenant's newest batches with their status."""
+    found, has_more = await find_batches(client, scope.tenant, count)
+    topic.put("batches", [{**as_json(batch), "status": _status(batch.status)} for batch in found])
+    topic.put("has_more", has_more)
 
 
 async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:
@@ -91,7 +86,7 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
 
     failures = await read_failures(client, batch)
-    topic.put("failures", [as_json(failure) for failure in failures])
+    topic.put("failures", [{**as_json(failure), "message": without_detail(failure.message)} for failure in failures])
 
 
 def _status(status: BatchStatus) -> JsonObject:

@@ -2,8 +2,7 @@
 
 A page asks for ``/api/live?topic=saga:order-7``. The topic's resolver checks that the user may read it, and returns a
 ``TopicSource``. Pages whose sources have the same key share one producer. So a key names everything that changes what
-is
-published: the subject, the user's scope, and whether the user may see the text of errors.
+is published: the subject, the user's scope, and whether the user may see the text of errors.
 """
 
 import json
@@ -12,6 +11,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from urllib.parse import parse_qsl
 
+from pydantic import PositiveInt, TypeAdapter
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 from temporalio.client import Client
@@ -30,6 +30,8 @@ from countermand.servers.web.site import RequestContext
 
 MAX_TOPICS = 8
 """The maximum number of topics that one page can follow."""
+
+_COUNT = TypeAdapter[int](PositiveInt)
 
 TopicResolver = Callable[[RequestContext, Permission, str], Awaitable[TopicSource]]
 """Opens a topic, given the part of its name after the colon. Raises ``RequestDenied`` if the user may not read it."""
@@ -53,8 +55,8 @@ async def _saga(call: RequestContext, permission: Permission, saga: str) -> Topi
 
 async def _sagas(call: RequestContext, permission: Permission, query: str) -> TopicSource:
     scope = call.user.scope(permission)
-    search = saga_list.with_account(call, SagaQuery.model_validate(dict(parse_qsl(query))))
-    read = partial(saga_list.follow, call.site.client, scope, search, with_errors=call.user.sees_errors)
+    search = SagaQuery.model_validate(dict(parse_qsl(query)))
+    read = partial(saga_list.follow, call, search)
     return TopicSource(f"sagas {scope} {search} {call.user.sees_errors}", repeated(read))
 
 
@@ -77,16 +79,27 @@ def _list(read: Callable[[Client, Scope, TopicState], Awaitable[None]]) -> Topic
     return within_scope
 
 
+def _first(read: Callable[[int, Client, Scope, TopicState], Awaitable[None]]) -> TopicResolver:
+    """Like ``_list``, for a list of which a page asks for the first items, as in ``batches:30``."""
+
+    async def counted(call: RequestContext, permission: Permission, argument: str) -> TopicSource:
+        count = _COUNT.validate_python(argument or 30)
+        scope = call.user.scope(permission)
+        return TopicSource(f"{read} {scope} {count}", repeated(partial(read, count, call.site.client, scope)))
+
+    return counted
+
+
 TOPICS: Mapping[str, tuple[Permission, TopicResolver]] = {
     "session": (Permission.VIEW, _session),
     "saga": (Permission.VIEW, _saga),
     "sagas": (Permission.VIEW, _sagas),
     "overview": (Permission.VIEW, _list(saga_list.overview)),
     "health": (Permission.INSPECT, _list(inbox.health)),
-    "conversations": (Permission.CHAT, _list(inbox.conversations)),
+    "conversations": (Permission.CHAT, _first(inbox.conversations)),
     "approvals": (Permission.INSPECT, _list(inbox.approvals)),
     "residuals": (Permission.INSPECT, _list(inbox.residuals)),
-    "batches": (Permission.INSPECT, _list(batches.listed)),
+    "batches": (Permission.INSPECT, _first(batches.listed)),
     "batch": (Permission.INSPECT, _batch),
     "simulator": (Permission.OPERATE, _simulator),
 }

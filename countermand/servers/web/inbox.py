@@ -1,11 +1,14 @@
 """Producers of live topics: pending approvals, residuals, conversations, and server health."""
 
+import asyncio
 from datetime import datetime, timedelta
 
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowExecution
 
 from countermand.agents.chat.client import read_newest_request
+from countermand.agents.chat.store import conversations_of, sessions_of
+from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.saga.history.load import read_residuals
 from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
 from countermand.saga.history.segments import name_of
@@ -14,17 +17,19 @@ from countermand.saga.ledger.decisions import ResidualsReport
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import SETTLE_TYPE, saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of
+from countermand.saga.recovery.guidance import decision_in_words, offers_for
 from countermand.saga.recovery.janitor import janitor_health
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.sessions import read_turn_view
-from countermand.servers.web.views import as_json, referenced_objects
+from countermand.servers.web.views import SagaView, as_json, referenced_objects
 
 MAX_LISTED = 100
 
-_RECENT_CONVERSATIONS = 6
+_ON_START_PAGE = 6
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
@@ -59,17 +64,32 @@ async def approvals(client: Client, scope: Scope, topic: TopicState) -> None:
 async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
     query = f"{owner_query(scope)} AND WorkflowType = '{SETTLE_TYPE}' AND ExecutionStatus = 'Running'"
-    runs = [run async for run in client.list_workflows(query, limit=MAX_LISTED)]
+    runs = [run async for run in client.list_workflows(query, limit=MAX_LISTED + 1)]
+    topic.put("has_more", len(runs) > MAX_LISTED)
+    del runs[MAX_LISTED:]
     # All are asked at once, since a workflow without a worker takes the whole timeout, and would delay the others.
     reports = await bounded_gather(lambda run: _residuals_of(client, run), runs, limit=MAX_LISTED)
 
     saga_ids = [saga_id_of(run.id) for run in runs]
     items = await records_of(client).list_items_of(client, scope, saga_ids)
-    # An id may have been used several times. The items are listed newest first, so in reverse the newest one is kept.
-    orders = {item.id: item.model_dump(mode="json", include={"summary", "user", "money"}) for item in reversed(items)}
-    topic.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
+    orders = {item.name: item.model_dump(mode="json", include={"summary", "user", "money"}) for item in items}
+    topic.put("residuals", [{**_as_card(report), "order": orders.get(report.saga.id)} for report in reports if report])
     # A report is None if no worker responded in time.
     topic.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
+
+
+def _as_card(report: ResidualsReport) -> JsonObject:
+    saga = report.saga
+    view = SagaView(
+        id=saga.id,
+        state=saga.state,
+        running=False,
+        cause=saga.cause,
+        residuals=saga.residuals,
+        offers=offers_for(saga.residuals, report.choices),
+        decisions=tuple(map(decision_in_words, report.decisions)),
+    )
+    return view.shown(with_errors=True)
 
 
 async def _residuals_of(client: Client, segment: WorkflowExecution) -> ResidualsReport | None:
@@ -81,19 +101,26 @@ async def _residuals_of(client: Client, segment: WorkflowExecution) -> Residuals
     return report.model_copy(update={"saga": saga})
 
 
-async def conversations(client: Client, scope: Scope, topic: TopicState) -> None:
-    """Publish the newest conversations, each with its first message."""
-    query = f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(scope)}"
+async def conversations(count: int, client: Client, scope: Scope, topic: TopicState) -> None:
+    """Publish a user's newest conversations, each with its first message."""
     started: dict[str, datetime] = {}
     # A conversation has one more run each time that it is continued after an idle hour.
-    async for run in client.list_workflows(query, page_size=4 * _RECENT_CONVERSATIONS):
-        started.setdefault(run.id, run.start_time)
-        if len(started) == _RECENT_CONVERSATIONS:
+    async for run in client.list_workflows(f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(scope)}"):
+        started[run.id] = max(run.start_time, started.get(run.id, run.start_time))
+        if len(started) > count:
             break
+    sessions = sorted(started, key=started.__getitem__, reverse=True)
+
+    # Others have outlived their workflows. Finding them takes a scan, which the chat's start page is spared.
+    threads = conversations_of(client).checkpointer
+    if count > _ON_START_PAGE and isinstance(scope, Principal) and isinstance(threads, SqlCheckpointer):
+        sessions += sorted(await asyncio.to_thread(sessions_of, scope, threads) - started.keys())
 
     async def describe(session: str) -> JsonValue:
         first = await read_turn_view(client, session, 1, None)
         first = first or await read_turn_view(client, session, 1, await read_newest_request(client, session))
-        return {"id": session, "started": started[session].isoformat(), "text": first.said[:200] if first else ""}
+        time = started.get(session, first and first.ended)
+        return {"id": session, "started": time and time.isoformat(), "text": first.said[:200] if first else ""}
 
-    topic.put("conversations", await bounded_gather(describe, started))
+    topic.put("conversations", await bounded_gather(describe, sessions[:count]))
+    topic.put("has_more", len(sessions) > count)

@@ -73,7 +73,7 @@ async def _own_conversation(call: RequestContext, given: Selection) -> str:
 
 async def read(call: RequestContext, given: JobRefInput) -> JsonValue:
     """Return a job's status. Unless the job is at work, add its first sagas with a problem, and its first without."""
-    status = await _status(call, given)
+    status = await jobs.with_current_totals(call.site.client, await _status(call, given))
     problems: list[JsonValue] = []
     others: list[JsonValue] = []
     if not status.is_working:
@@ -86,6 +86,8 @@ async def read(call: RequestContext, given: JobRefInput) -> JsonValue:
         **as_json(status),
         "chosen": str(status.selection),
         "amounts": [*totals.amounts],
+        "money_label": jobs.money_label_of(status),
+        "may_change": status.is_working or not status.done.is_settled,
         "problems": problems,
         "others": others,
     }

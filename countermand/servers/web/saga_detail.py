@@ -23,10 +23,12 @@ from countermand.saga.history.segments import locate
 from countermand.saga.history.temporal_queries import follow_history, if_found
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import STEP
+from countermand.saga.model.ids import SagaName
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.records.search import contents_of
+from countermand.saga.recovery.guidance import decision_in_words, offers_for
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import (
@@ -107,14 +109,18 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
             "cause": detail.cause,
             "cancelled": detail.cancelled,
             "residuals": detail.residuals,
+            "offers": offers_for(detail.residuals, detail.choices),
+            "decisions": tuple(map(decision_in_words, detail.decisions)),
             "steps": steps,
         }
     )
 
 
 async def _recorded_view(client: Client, saga_id: str) -> SagaView:
-    """Build the view of a saga from its record, when Temporal has deleted its history."""
+    """Build the view of a saga from its record, when Temporal has deleted its history, or a later saga has its id."""
     closed = await read_closed(client, saga_id)
+    if closed is None and (name := SagaName.parse(saga_id)):
+        closed = await read_closed(client, *name)
     tools = tools_of(client)
     if closed is None:
         raise SagaNotFound(await why_gone(client, saga_id) or f"saga {saga_id!r}: not found")

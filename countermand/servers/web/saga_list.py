@@ -1,24 +1,31 @@
-"""What the page reads from the database: the list of orders, its overview, and a saga's receipts."""
+"""What the page reads from the database: the list of orders, its overview, and the audit log."""
 
 import asyncio
-from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from tempfile import TemporaryFile
+from typing import IO
 
 from pydantic import JsonValue
+from starlette.background import BackgroundTask
+from starlette.responses import Response, StreamingResponse
 from temporalio.client import Client
 
-from countermand.saga.audit.database import StoredLeaf, read_log
-from countermand.saga.audit.entries import AuditEntry, VerdictEntry
+from countermand.application.lists import as_listed, find_sagas
+from countermand.saga.audit.database import LogReader, StoredLeaf, read_log
+from countermand.saga.audit.entries import AuditEntry
+from countermand.saga.audit.export import export, of_tenant
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.receipt_checks import check_leaf
 from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel, JsonObject
-from countermand.saga.records.listing import read_overview, search_sagas
+from countermand.saga.records.listing import read_overview
 from countermand.saga.records.search import SagaListItem, SagaQuery
 from countermand.servers.access.failures import describe
-from countermand.servers.access.users import Permission
-from countermand.servers.web.endpoints import SagaRefInput
+from countermand.servers.access.users import MESSAGE_COST, Permission
+from countermand.servers.web.endpoints import NoInput, SagaRefInput
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.site import RequestContext, SiteContext
 from countermand.servers.web.views import as_json
@@ -27,20 +34,20 @@ from countermand.servers.web.views import as_json
 
 
 async def search(call: RequestContext, given: SagaQuery) -> JsonValue:
-    """A page of the sagas that the user may see."""
-    given = with_account(call, given)
-    return await _page(call.site.client, call.user.scope(Permission.VIEW), given, with_errors=call.user.sees_errors)
+    """Return a page of the ``sagas`` that the user may see, and the query parameters of the ``next`` page, if any."""
+    account_named = call.site.access.account_named
+    # Sagas record a user's account, which an operator may know only as an e-mail address.
+    given = given.model_copy(update={"user": given.user and account_named(given.user)})
+    accounts = [account_named(given.text)] if given.text else []
+    items, has_more = await find_sagas(call.site.client, call.user.scope(Permission.VIEW), given, accounts)
+
+    following: JsonValue = {"after": items[-1].started.isoformat(), "after_id": items[-1].id} if has_more else None
+    return {"sagas": [as_listed(_as_seen(item, call)) for item in items], "next": following}
 
 
-def with_account(call: RequestContext, given: SagaQuery) -> SagaQuery:
-    """Replace the user in a search, who may be typed as an e-mail address, by the account that sagas record."""
-    account = call.site.access.account_named(given.user) if given.user else None
-    return given.model_copy(update={"user": account})
-
-
-async def follow(client: Client, scope: Scope, given: SagaQuery, topic: TopicState, *, with_errors: bool) -> None:
+async def follow(call: RequestContext, given: SagaQuery, topic: TopicState) -> None:
     """Publish a page of the list of orders as a live topic."""
-    topic.put("sagas", await _page(client, scope, given, with_errors=with_errors))
+    topic.put("sagas", await search(call, given))
 
 
 async def overview(client: Client, scope: Scope, topic: TopicState) -> None:
@@ -48,26 +55,12 @@ async def overview(client: Client, scope: Scope, topic: TopicState) -> None:
     topic.put("overview", as_json(await read_overview(client, scope)))
 
 
-async def _page(client: Client, scope: Scope, given: SagaQuery, *, with_errors: bool) -> JsonValue:
-    """Return one page of ``sagas``, and in ``next`` the query parameters of the following page, if there is one."""
-    # One more item than is shown, to find out whether another page follows.
-    found = await search_sagas(client, scope, given.model_copy(update={"limit": given.limit + 1}))
-    items = found[: given.limit]
-    if not with_errors:
-        items = [_for_customer(item) for item in items]
-
-    following: JsonValue = None
-    if len(found) > given.limit:
-        following = {"after": items[-1].started.isoformat(), "after_id": items[-1].id}
-    # The ``terms`` are the words by which a search finds a saga, which the page does not show.
-    return {"sagas": [item.model_dump(mode="json", exclude={"terms"}) for item in items], "next": following}
-
-
-def _for_customer(item: SagaListItem) -> SagaListItem:
-    """Remove the text of exceptions from a list item's cause."""
+def _as_seen(item: SagaListItem, call: RequestContext) -> SagaListItem:
+    """Remove from a list item's cause what is not for the user."""
     if item.cause is None:
         return item
-    return item.model_copy(update={"cause": item.cause.for_customer(item.id)})
+    cause = item.cause.for_operator() if call.user.sees_errors else item.cause.for_customer(item.id)
+    return item.model_copy(update={"cause": cause})
 
 
 # A saga's receipts in the audit log, each with the result of its check.
@@ -86,17 +79,17 @@ class _ReceiptView(FrozenModel):
 async def receipts(call: RequestContext, given: SagaRefInput) -> JsonObject:
     """A saga's receipts with their entries, and what is wrong with them if they were changed after signing."""
     try:
-        checked = await asyncio.to_thread(_read_receipts, call.site, given.saga)
+        checked = await asyncio.to_thread(_read_receipts, call.site, given.saga, call.user.tenant)
     except AuditError as error:
         _, problem = describe(error)
         return {"receipts": [], "problem": problem}
-    return {"receipts": [as_json(receipt) for receipt in _of_tenant(checked, call.user.tenant)], "problem": ""}
+    return {"receipts": [as_json(receipt) for receipt in checked], "problem": ""}
 
 
-def _read_receipts(site: SiteContext, saga_id: str) -> list[_ReceiptView]:
+def _read_receipts(site: SiteContext, saga_id: str, tenant: str) -> list[_ReceiptView]:
     ring = read_keyring(site.state_folder / KEYRING_FILE)
-    with read_log(site.audit_database or site.state_folder / LOG_FILE) as log:
-        return [_checked_receipt(leaf, ring) for leaf in log.leaves_of(saga_id)]
+    with _read_log(site) as log:
+        return [_checked_receipt(leaf, ring) for leaf in of_tenant(log.leaves_of(saga_id), tenant, default=tenant)]
 
 
 def _checked_receipt(leaf: StoredLeaf, ring: Keyring) -> _ReceiptView:
@@ -110,15 +103,26 @@ def _checked_receipt(leaf: StoredLeaf, ring: Keyring) -> _ReceiptView:
     )
 
 
-def _of_tenant(views: list[_ReceiptView], tenant: str) -> Iterator[_ReceiptView]:
-    """Yield only a tenant's receipts. Another tenant may have used the same saga id earlier.
+async def download_log(call: RequestContext, _given: NoInput) -> Response:
+    """Download the tenant's part of the audit log, with the proofs that verify it."""
+    call.site.access.quotas.spend(call.user, MESSAGE_COST)
 
-    Only a verdict names a tenant, so a receipt without one is taken to have the tenant of the receipt before it.
-    """
-    owner = tenant
-    for view in views:
-        verdicts = [entry for entry in view.entries if isinstance(entry, VerdictEntry)]
-        if verdicts:
-            owner = verdicts[0].principal.tenant
-        if owner == tenant:
-            yield view
+    def write(file: IO[bytes]) -> None:
+        with _read_log(call.site) as log:
+            file.writelines(f"{line}\n".encode() for line in export(log, call.user.tenant))
+        file.seek(0)
+
+    # It is written first, so that an error is a status and no cut-off file, and a slow client holds no transaction.
+    with ExitStack() as stack:
+        file = stack.enter_context(TemporaryFile())
+        await asyncio.to_thread(write, file)
+        return StreamingResponse(
+            iter(partial(file.read, 2**16), b""),
+            media_type="application/jsonl",
+            headers={"content-disposition": 'attachment; filename="audit.jsonl"'},
+            background=BackgroundTask(stack.pop_all().close),
+        )
+
+
+def _read_log(site: SiteContext) -> AbstractContextManager[LogReader]:
+    return read_log(site.audit_database or site.state_folder / LOG_FILE)

@@ -19,7 +19,7 @@ from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.ledger.steps import RecordedStep
-from countermand.saga.model.exception_formatting import without_json
+from countermand.saga.model.exception_formatting import without_detail, without_json
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import (
@@ -39,7 +39,8 @@ from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, ProbeAnswer
-from countermand.saga.records.search import amount_of
+from countermand.saga.records.search import amount_of, call_in_words, result_in_words
+from countermand.saga.recovery.guidance import Guidance, Offer, guidance_for
 
 _EARLIER_TURNS = 10
 
@@ -76,7 +77,9 @@ class StepView(FrozenModel):
     rule: str
     effect: EffectKind | None
     args: JsonObject
+    about: str = ""
     result: JsonObject | None
+    returned: str = ""
     message: str
     outcome: CallOutcome | None
     attempts: int
@@ -103,6 +106,9 @@ class SagaView(FrozenModel):
     cancelled: bool = False
     steps: tuple[StepView, ...] = ()
     residuals: tuple[Residual, ...] = ()
+    offers: dict[int, list[Offer]] = Field(default={}, description="What an operator may decide, by step.")
+    decisions: tuple[str, ...] = ()
+    guidance: Guidance | None = None
     started: datetime | None = None
     ended: datetime | None = None
     summary: str = ""
@@ -129,12 +135,16 @@ class SagaView(FrozenModel):
 
     def shown(self, *, with_errors: bool) -> JsonObject:
         """Return the view as JSON values. Without ``with_errors``, as for customers, it has no results or errors."""
-        if with_errors:
-            return as_json(self)
-        cause = self.cause.for_customer(self.transaction or self.id) if self.cause else None
-        residuals = tuple(residual.for_customer() for residual in self.residuals)
-        steps = tuple(map(_for_customer, self.steps))
-        return as_json(self.model_copy(update={"cause": cause, "residuals": residuals, "steps": steps}))
+        cause = self.cause and self.cause.for_operator()
+        residuals = tuple(residual.for_operator() for residual in self.residuals)
+        view = self
+        if not with_errors:
+            cause = self.cause and self.cause.for_customer(self.transaction or self.id)
+            residuals = tuple(residual.for_customer() for residual in residuals)
+            steps = tuple(map(_for_customer, self.steps))
+            view = self.model_copy(update={"steps": steps, "offers": {}, "decisions": ()})
+        guidance = guidance_for(self.state, cause, residuals)
+        return as_json(view.model_copy(update={"cause": cause, "residuals": residuals, "guidance": guidance}))
 
 
 def _for_customer(step: StepView) -> StepView:
@@ -146,7 +156,9 @@ def _for_customer(step: StepView) -> StepView:
     if approval and approval.tool != INTERRUPT:
         approval = approval.model_copy(update={"args": step.args})
     # A result may have more than the agent has told the user, such as an artifact, or what a node has fetched.
-    return step.model_copy(update={"message": message, "approval": approval, "result": None, "subjects": ()})
+    return step.model_copy(
+        update={"message": message, "approval": approval, "result": None, "returned": "", "subjects": ()}
+    )
 
 
 def empty_report(saga_id: str) -> SagaReport:
@@ -249,7 +261,9 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
             "rule": recorded.call.rule,
             "args": without_secrets(recorded.args),
             "result": without_secrets(recorded.result) if recorded.result else None,
-            "message": recorded.message,
+            "about": call_in_words(recorded, tools),
+            "returned": result_in_words(recorded),
+            "message": without_detail(recorded.message),
             "outcome": outcome,
             "probe": recorded.probe,
             "money": str(amount) if amount else view.money,

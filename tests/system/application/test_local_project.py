@@ -41,7 +41,7 @@ async def test_revoke_and_reconcile_use_the_tools_of_the_project(tmp_path: Path)
         await commands.run("chat", "--session", "ada", "-m", "flight")
         assert (tmp_path / "flight").exists()
 
-        await commands.run("saga", "revoke", "ada/t1")
+        await commands.run("saga", "revoke", "ada/t1", "--yes")
         assert not (tmp_path / "flight").exists()
 
         (tmp_path / ".env").write_text("COUNTERMAND_APP=travel")

@@ -21,6 +21,7 @@ from countermand.agents.chat.serving.graph_host import HostedGraph
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.sagas import local_user
 from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
@@ -116,6 +117,8 @@ async def test_the_summary_of_a_batch_names_its_causes(commands: Commands, world
 
     ran = await commands.run("batch", "run", "-", "--batch", "causes", piped="\n".join(lines))
     again = await commands.run("batch", "run", "-", "--batch", "causes", "--json", piped="\n".join(lines))
+    (newest,) = json.loads((await commands.run("batch", "list", "--limit", "1", "--json")).out)
+    assert (newest["status"]["id"], newest["user"]) == ("causes", local_user())
     status = await commands.run("batch", "status", "causes")
     as_json = await commands.run("batch", "status", "causes", "--json")
 
@@ -162,8 +165,9 @@ async def test_a_fault_ends_with_its_chat(
         (f"/fault card\n{ORDER}\nyes\n", "was not completed", 0),
         (f"{ORDER}\n", "Say yes to place the order", 0),
         ("/fault moon\n", "Error 1", 2),
+        (f"{ORDER}\n/quit\n/fault moon\n", "Say yes to place the order", 0),
     ],
-    ids=["rollback", "quote", "error"],
+    ids=["rollback", "quote", "error", "quit"],
 )
 @pytest.mark.usefixtures("world")
 async def test_make_chat_fails_only_for_errors(commands: Commands, typed: str, shown: str, code: int) -> None:

@@ -89,8 +89,8 @@ async def test_without_the_toolset_each_command_names_the_missing_tool_and_chang
     before = set(custom_toolset.paid_keys)
 
     for command in (
-        ("saga", "revoke", sagas.committed),
-        ("saga", "revoke", sagas.committed, "--json"),
+        ("saga", "revoke", sagas.committed, "--despite-conflicts"),
+        ("saga", "revoke", sagas.committed, "--despite-conflicts", "--json"),
         ("saga", "resolve", sagas.with_residual, "1", "--retry"),
         ("saga", "reconcile"),
     ):
@@ -111,7 +111,7 @@ async def test_with_the_toolset_in_countermand_app_each_command_works(sagas: Sag
     compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")
     recovered = await run("saga", "recover", "--saga", sagas.terminated)
-    revoked = await run("saga", "revoke", sagas.committed)
+    revoked = await run("saga", "revoke", sagas.committed, "--despite-conflicts")
 
     assert [ran.err for ran in (resolved, recovered, revoked)] == [""] * 3
     assert (resolved.code, recovered.code) == (0, 0)

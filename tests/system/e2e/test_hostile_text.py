@@ -37,7 +37,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "chat", "--model", spoken, "-m", HOSTILE, *more
         yield "saga", "show", saga, *more
         yield "saga", "show", HOSTILE
-        yield "saga", "revoke", HOSTILE, *more
+        yield "saga", "revoke", HOSTILE, "--yes", *more
         yield "saga", "resolve", HOSTILE, "1", "--give-up", "--reason", HOSTILE, *more
         yield "batch", "run", str(folder / "batch.jsonl"), "--batch", f"{name}-batch", "--model", model, *more
         yield "batch", "status", HOSTILE, *more
@@ -59,6 +59,8 @@ def may_show_it(name: str) -> Iterator[Words]:
         for command in ("pause", "resume", "cancel"):
             yield "batch", command, f"{name}-batch", *more
         yield "saga", "list", *more
+        yield "saga", "list", HOSTILE, *more
+        yield "batch", "list", *more
         yield "approvals", "list", *more
         yield "audit", "show", f"{name}/t1", *more
         yield "audit", "verify", *more

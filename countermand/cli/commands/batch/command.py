@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Annotated, Literal, get_args
 
 from cyclopts import App, Parameter
+from rich.table import Table
 from rich.text import Text
 from temporalio.client import Client
 from temporalio.service import RPCError
@@ -37,6 +38,7 @@ from countermand.agents.batch.store import load_batch
 from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.application.lists import find_batches
 from countermand.cli.commands.batch.report import (
     MAX_REASONS,
     BatchProgressDisplay,
@@ -55,7 +57,7 @@ from countermand.cli.options.graphs import (
     load_selected_graph,
     parse_assignments,
 )
-from countermand.cli.options.sagas import checked_id, local_user, reading_client, temporal_client
+from countermand.cli.options.sagas import Limit, checked_id, local_user, reading_client, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
     OPEN,
@@ -76,7 +78,7 @@ from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 
 batch_commands = App(name="batch")
 batch_commands.command(serve, show=False)
@@ -90,7 +92,7 @@ _SLOW_AFTER = 3.0
 """Seconds after which work is announced where no spinner can be shown."""
 
 ReportFormat = Literal["json", "csv", "xlsx", "html"]
-BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch run'.")]
+BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch list'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
 
 
@@ -281,6 +283,34 @@ async def _settings_of(client: Client, batch: str, selected: SelectedGraph | Non
     ):
         raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
     return settings
+
+
+@batch_commands.command(name="list")
+async def list_(
+    *,
+    tenant: Annotated[str, Parameter(help="Whose batches.")] = ANONYMOUS.tenant,
+    limit: Limit = 50,
+    json_output: Annotated[bool, Parameter(name="--json", help="Print JSON.")] = False,
+) -> int:
+    """List batches, newest first. This needs no worker.
+
+    Example: countermand batch list
+    """
+    async with reading_client() as (client, _):
+        found = await find_batches(client, checked_id("--tenant", tenant), limit)
+
+    table = Table("batch", "file", "user", "application", "started (UTC)", "status")
+    for batch in found.items:
+        now = batch.status
+        started = f"{batch.started:%Y-%m-%d %H:%M:%S}" if batch.started else ""
+        table.add_row(now.id, one_line(now.title), batch.user, batch.application, started, one_line(status_line(now)))
+    if json_output:
+        print_json([batch.model_dump(mode="json") for batch in found.items])
+    else:
+        stdout().print(table if found.items else "No batches found.")
+    if found.has_more:
+        stderr().print(f"There are more than {limit:,}: raise --limit.", style="yellow")
+    return COMMITTED
 
 
 @batch_commands.command

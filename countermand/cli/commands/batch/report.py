@@ -18,7 +18,6 @@ from countermand.agents.batch.state import FAILED, BatchSettings, BatchStatus
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.terminal.console import one_line, visible
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.reports import ResidualStatus
 
 BINS = 20
 """The number of bars in the histogram."""
@@ -187,15 +186,11 @@ def _histogram(seconds: Sequence[float]) -> str:
 
 
 def _residuals(lines: Iterable[BatchReportLine]) -> str:
-    rows: list[tuple[object, ...]] = []
-    for line in lines:
-        for residual in line.residuals:
-            if residual.status is ResidualStatus.FAILED:
-                command = f"countermand saga resolve {line.saga} {residual.step_no} --retry"
-            else:
-                # Only a failed undo can be tried again. This command shows the choices for any other residual.
-                command = f"countermand saga show {line.saga}"
-            rows.append((line.number, residual.message, InlineCode(command)))
+    rows = [
+        (line.number, residual.for_operator().message, InlineCode(f"countermand saga show {line.saga}"))
+        for line in lines
+        for residual in line.residuals
+    ]
     return _table(("line", "effect", "next"), rows)
 
 

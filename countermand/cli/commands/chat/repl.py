@@ -45,7 +45,7 @@ from countermand.cli.commands.chat.display import (
     show_undo_result,
 )
 from countermand.cli.commands.revoke import run_job
-from countermand.cli.options.sagas import local_user, resolve_options
+from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -89,7 +89,7 @@ from countermand.saga.revocation.selection import NothingToRevoke, Selection
 from countermand.settings import Settings
 from countermand.tools.demo import Simulator, SimulatorState
 
-_KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order; Ctrl-D exits."
+_KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order; /quit or Ctrl-D exits."
 
 _STOPPING = "Stopping this turn, and undoing what can be undone … (Ctrl-C again exits, and the undo continues)"
 
@@ -195,15 +195,13 @@ class ChatTerminal:
         self._console.print(_KEYS, style="dim")
 
     def _show_residuals(self, saga: SagaReport) -> None:
-        """Say what to do about each step that was not undone. An unfinished rollback is tracked, to report its end."""
+        """Say what to do about the steps that were not undone. An unfinished rollback is tracked, to report its end."""
         if saga.state is SagaState.COMPENSATING:
             self._rolling_back.append(saga)
             follow = f"countermand saga show {saga.id}"
             self._console.print(f"The rollback continues whenever a worker runs: {follow}", soft_wrap=True)
-        for residual in saga.residuals:
-            if options := resolve_options(residual):
-                resolve = f"countermand saga resolve {saga.id} {residual.step_no} {options}"
-                self._console.print(f"Check step {residual.step_no} at its provider, then: {resolve}", soft_wrap=True)
+        elif saga.state is SagaState.NEEDS_ATTENTION:
+            self._console.print(f"To see what remains, and decide it: countermand saga show {saga.id}", soft_wrap=True)
 
     def _show_later_outcomes(self) -> None:
         """Report the sagas of earlier turns that have ended since: one that was kept open, or a slow rollback."""
@@ -515,7 +513,7 @@ def _worst_turn(codes: list[int]) -> int:
 
 
 def _input_lines() -> Iterator[str]:
-    """The lines of standard input. At a prompt, Ctrl-C discards the current line."""
+    """The lines of standard input, up to ``/quit``. At a prompt, Ctrl-C discards the current line."""
     prompt = "you> " if sys.stdin.isatty() else ""
     for number in count(1):
         if prompt:
@@ -532,6 +530,8 @@ def _input_lines() -> Iterator[str]:
         except OSError as error:
             raise CommandError(f"standard input: {error.strerror}") from error
         check_text(line, f"standard input, line {number}")
+        if line.strip() in {"/quit", "/exit"}:
+            return
         if line.strip():
             yield line
 
@@ -555,7 +555,9 @@ async def run_command(text: str, simulator: Simulator, console: Console) -> None
         case ["/fault" | "/help"]:
             pass
         case _:
-            raise CountermandError(f"unknown command {text[:40]!r}: use /undo, /fault, /fault NAME or /fault off")
+            raise CountermandError(
+                f"unknown command {text[:40]!r}: use /undo, /quit, /fault, /fault NAME or /fault off"
+            )
     state = await simulator.read()
     for fault in state.faults:
         line = f"{'on ' if fault.on else '   '} /fault {fault.name:<5} {fault.label}. {fault.consequence}"

@@ -55,26 +55,34 @@ async function refusal(url) {
 
 /** Run an action, once for its idempotency `key` if it has one. Throws an Error with the server's message. */
 export async function post(action, body, key) {
-  const response = await fetch(`/api/${action}`, {
-    method: "POST",
-    headers: { "content-type": "application/json", ...(key && { "idempotency-key": key }) },
-    body: JSON.stringify(body),
-  });
-  return read(response);
+  const headers = { "content-type": "application/json", ...(key && { "idempotency-key": key }) };
+  return request(action, { method: "POST", headers, body: JSON.stringify(body) });
 }
 
 /** Log in: the server keeps the token in a cookie that no script can read. */
 export async function login(token) {
-  return read(await fetch("/api/login", { method: "POST", headers: { authorization: `Bearer ${token}` } }));
+  return request("login", { method: "POST", headers: { authorization: `Bearer ${token}` } });
 }
 
 /** Read something once. */
 export async function get(path) {
-  return read(await fetch(`/api/${path}`));
+  return request(path);
+}
+
+export const NO_RESPONSE = "The server did not respond, so it may or may not have got this. Check your connection, and try again.";
+
+async function request(path, options) {
+  const response = await fetch(`/api/${path}`, options).catch(() => {
+    throw new Error(NO_RESPONSE);
+  });
+  return read(response);
 }
 
 async function read(response) {
-  const answer = await response.json().catch(() => ({ error: { message: `the server answered ${response.status}` } }));
+  const answer = await response.json().catch(() => {
+    const message = response.ok ? NO_RESPONSE : `The server has a problem (error ${response.status}). Try again.`;
+    throw Object.assign(new Error(message), { status: response.status });
+  });
   if (!response.ok) throw Object.assign(new Error(answer.error.message), answer.error, { status: response.status });
   return answer;
 }

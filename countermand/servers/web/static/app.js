@@ -1,6 +1,7 @@
 // What all pages share: the user, navigation, and actions with their errors.
 
 import { post } from "./api.js";
+import { h } from "./dom.js";
 
 export const app = { me: null, refresh: () => {} };
 
@@ -20,9 +21,10 @@ export async function act(action, body, key) {
   }
 }
 
-/** Show a problem above the page until the next action. */
-export function notice(text) {
+/** Show a problem at the top of the window until the next action, or with `isGood` a result. */
+export function notice(text, isGood = false) {
   const element = document.getElementById("notice");
+  element.className = isGood ? "good" : "";
   element.textContent = text;
   element.hidden = !text;
 }
@@ -33,6 +35,20 @@ export function go(path) {
   notice("");
   app.refresh();
   scrollTo(0, 0);
+}
+
+/** How many items a list shows. Its address has that number once the user has asked for more. */
+export function listed() {
+  return Number.parseInt(new URLSearchParams(location.search).get("first")) || 30;
+}
+
+/** A button that doubles that number. */
+export function showMore(text) {
+  const more = () => {
+    history.replaceState(null, "", `?first=${2 * listed()}`);
+    app.refresh();
+  };
+  return h("p", { class: "paging", "data-key": "more" }, h("button", { type: "button", onclick: more }, text));
 }
 
 /** A random id for a conversation or a message. */

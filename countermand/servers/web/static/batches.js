@@ -1,7 +1,7 @@
 // Batches, each with one saga per line.
 
 import { data } from "./api.js";
-import { act, may } from "./app.js";
+import { act, listed, may, showMore } from "./app.js";
 import { empty } from "./approvals.js";
 import { h } from "./dom.js";
 import { revokeButton } from "./revocations.js";
@@ -12,34 +12,34 @@ const ORDER = ["committed", "kept", "no_effect", "undeclared", "compensating", "
 
 export const batches = {
   title: () => "Batches",
-  topics: () => ["batches"],
+  topics: () => [`batches:${listed()}`],
   view() {
-    const found = data.get("batches")?.batches;
+    const { batches: found, has_more: hasMore } = data.get(`batches:${listed()}`);
     return [
       h("h1", null, "Batches"),
       h("p", { class: "lead" }, "A swarm of agents runs each line as a saga of its own."),
       may("operate") && upload(),
       found?.length === 0 && empty("No batch has run yet", "Batches from this page and from countermand batch run appear here."),
-      h(
-        "div",
-        { class: "cards" },
-        found?.map((one) =>
-          h(
-            "article",
-            { class: "card", "data-key": one.id },
-            h(
-              "header",
-              null,
-              h("h2", null, h("a", { href: `/batches/${one.id}` }, one.title)),
-              h("span", { class: "soft" }, [one.title !== one.id && one.id, phase(one)].filter(Boolean).join(" · ")),
-            ),
-            progress(one),
-          ),
-        ),
-      ),
+      h("div", { class: "cards", "data-key": "cards" }, found?.map(card)),
+      hasMore && showMore("Older batches"),
     ];
   },
 };
+
+function card({ status, user, application, started }) {
+  const facts = [status.title !== status.id && status.id, user, application, started && moment(started), phase(status)];
+  return h(
+    "article",
+    { class: "card", "data-key": status.id },
+    h(
+      "header",
+      null,
+      h("h2", null, h("a", { href: `/batches/${status.id}` }, status.title)),
+      h("span", { class: "soft" }, facts.filter(Boolean).join(" · ")),
+    ),
+    progress(status),
+  );
+}
 
 function phase(status) {
   if (status.cancelled) return "Cancelled";
@@ -164,12 +164,13 @@ export const batch = {
 };
 
 function whyPaused({ paused, cancelled }) {
-  return paused && !cancelled && h("p", null, `Paused: ${paused}`);
+  if (cancelled) return h("p", null, `It was ${paused}. Resuming it runs the lines that have not begun.`);
+  return paused && h("p", null, `Paused: ${paused}`);
 }
 
 function downloads(batch) {
   const link = (form) => h("a", { href: `/api/batches/${batch}/${form}`, download: true }, form.toUpperCase());
-  return h("p", null, "Your file with the result of each row: ", link("xlsx"), " or ", link("csv"));
+  return h("p", { class: "download" }, "Your file with the result of each row: ", link("xlsx"), " or ", link("csv"));
 }
 
 function figures(status) {
@@ -189,7 +190,6 @@ function controls(batch, status) {
   if (!may("operate")) return null;
   const lasting = (status.states.committed ?? 0) + (status.states.kept ?? 0);
   const undo = lasting > 0 && !status.running && revokeButton("Revoke this batch …", { batch });
-  if (status.cancelled) return undo && h("div", { class: "controls" }, undo);
   const button = (action, text, kind) =>
     h(
       "button",
@@ -201,10 +201,12 @@ function controls(batch, status) {
   return h(
     "div",
     { class: "controls" },
+    status.states.needs_attention > 0 &&
+      h("a", { href: `/sagas?batch=${batch}&state=needs_attention` }, "Show the lines that need attention"),
     status.ended < status.lines && (status.paused ? button("resume", "Resume", "main") : button("pause", "Pause")),
     failed > 0 && !status.running && button("retry", `Try ${count(failed, "failed line")} again`),
     revoked > 0 && !status.running && button("retry_revoked", `Run ${count(revoked, "revoked line")} again`),
-    status.ended < status.lines && button("cancel", "Cancel and undo running lines", "danger"),
+    status.ended < status.lines && !status.cancelled && button("cancel", "Cancel and undo running lines", "danger"),
     undo,
   );
 }

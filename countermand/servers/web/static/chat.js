@@ -1,39 +1,38 @@
 // A conversation. A message that changes something has a saga, whose steps appear as they run and as they are undone.
 
 import { data } from "./api.js";
-import { act, app, go, may, newId } from "./app.js";
+import { app, go, may, newId } from "./app.js";
+import { RECENT, recent } from "./conversations.js";
 import { elements, h, icon } from "./dom.js";
-import { branch, editButton, editForm, isEdited, remains } from "./edit.js";
+import { branch, editButton, editForm, isEdited, keepPreviewCurrent, numberOf, remains } from "./edit.js";
+import { draftOf, keepDraft, outboxOf, outgoing, send } from "./outbox.js";
 import { isRevocable, revokeButton } from "./revocations.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
 import { spoken, summary, track } from "./track.js";
-import { badge, moment, stateOf, title } from "./words.js";
-
-// What this window has sent and the conversation does not show yet.
-const local = { session: "", sent: null };
+import { badge, stateOf, title } from "./words.js";
 
 export const chat = {
   title: (id) => (id ? "Chat" : "New chat"),
-  topics: (id) => [id ? `session:${id}` : "conversations", ...(app.me.simulator ? ["simulator"] : [])],
+  topics: (id) => [id ? `session:${id}` : RECENT, ...(app.me.simulator ? ["simulator"] : [])],
   view: (id) => [h("div", { class: "conversation", "data-key": "conversation" }, conversation(id)), simulator()],
 };
 
 function conversation(id) {
-  if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null });
   const table = data.get(`session:${id}`) ?? {};
   const all = Object.entries(table)
     .filter(([key]) => key.startsWith("turn/"))
     .sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }))
     .map(([, saga]) => saga);
   const turns = branch(all);
-  if (all.some((saga) => saga.id === local.sent?.saga)) local.sent = null;
+  const outbox = id ? outboxOf(id, Math.max(0, ...all.map(numberOf))) : [];
+  keepPreviewCurrent(id, turns);
   const running = turns.find((saga) => saga.running);
   const newest = running ?? turns.at(-1);
   document.getElementById("status").textContent = newest ? spoken(newest) : "";
-  const fresh = !turns.length && !local.sent;
+  const fresh = !turns.length && !outbox.length;
   const own = may("chat") && (!turns.length || turns[0].by === app.me.name);
-  const editable = own && !running && !local.sent && !table.closed;
+  const editable = own && !running && !outbox.length && !table.closed;
   return [
     h("h1", { class: fresh ? "" : "unseen" }, fresh ? "What should be done?" : "Chat"),
     fresh
@@ -46,16 +45,15 @@ function conversation(id) {
           "div",
           { class: "turns", "data-key": "turns" },
           turns.map((saga, place) => turnView(saga, table[`words/${saga.id}`], turns[place + 1], editable && id)),
-          local.sent
-            ? h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text))
-            : own && newest && !running && !turns.some((saga) => isEdited(saga)) && suggestedReply(id, newest),
+          outbox.map((message, place) => outgoing(id, message, Boolean(running) || place > 0)),
+          editable && newest && !turns.some((saga) => isEdited(saga)) && suggestedReply(id, newest),
         ),
     table.closed
       ? h("p", { class: "soft" }, "This conversation is closed. ", h("a", { href: "/chat" }, "Start a new one"))
       : own
         ? composer(id, running)
         : h("p", { class: "soft" }, "You can read this conversation. Only its owner can write in it."),
-    fresh && own && [examples(), recent()],
+    fresh && own && !id && [examples(), recent()],
   ];
 }
 
@@ -76,25 +74,6 @@ function examples() {
         "ul",
         { class: "examples" },
         app.me.examples.map((text) => h("li", null, h("button", { type: "button", onclick: () => say(null, text) }, text))),
-      ),
-    )
-  );
-}
-
-function recent() {
-  const conversations = data.get("conversations")?.conversations;
-  return (
-    conversations?.length > 0 &&
-    h(
-      "section",
-      { class: "beginning recent", "data-key": "recent" },
-      h("h2", null, "Recent conversations"),
-      h(
-        "ul",
-        null,
-        conversations.map(({ id, text, started }) =>
-          h("li", { "data-key": id }, h("a", { href: `/chat/${id}` }, text || id), h("time", null, moment(started))),
-        ),
       ),
     )
   );
@@ -122,7 +101,7 @@ function turnView(saga, words, next, session) {
       h("p", { class: "answer" }, `Since then, it was rolled back: ${saga.cause.message}.`),
     saga.cause?.kind === "revoked" &&
       saga.state.endsWith("compensated") &&
-      h("p", { class: "answer" }, `Since then, this was ${saga.state === "compensated" ? "" : "partly "}undone.`),
+      h("p", { class: "answer" }, `Since then, this was ${saga.state === "compensated" ? "" : "partly "}undone. `, saga.guidance.remains),
     // The answer was given before the rollback had ended.
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
@@ -158,24 +137,26 @@ function sagaCard(saga) {
     saga.state === "compensating" &&
       !saga.running &&
       h("p", { class: "soft" }, "The rollback continues by itself. This page follows it."),
+    saga.state === "partly_compensated" && saga.cause?.kind !== "revoked" && h("p", { class: "soft" }, saga.guidance.remains),
     saga.state === "needs_attention" &&
       h(
         "p",
         { class: "warning" },
         icon("alert"),
-        `Still in effect: ${saga.residuals.map((one) => title(one.tool)).join(", ")}. `,
-        may("operate") && h("a", { href: "/residuals" }, "Decide"),
+        saga.guidance.remains,
+        may("operate") ? h("a", { href: `/sagas/${saga.transaction}` }, "Decide") : " Our staff will look into it.",
       ),
   );
 }
 
 function composer(id, running) {
-  const send = (event) => {
+  const submit = (event) => {
     event.preventDefault();
-    const box = event.target.closest("form").elements.text;
-    const text = box.value.trim();
+    const written = event.target.elements.text;
+    const text = written.value.trim();
     if (!text) return;
-    box.value = "";
+    written.value = "";
+    keepDraft(id, "");
     say(id, text);
   };
   const enter = (event) => {
@@ -184,17 +165,19 @@ function composer(id, running) {
       event.target.form.requestSubmit();
     }
   };
+  const box = h("textarea", {
+    name: "text",
+    rows: 1,
+    maxlength: 16000,
+    "aria-label": "Your message",
+    placeholder: id ? "Reply" : "Describe your order",
+    onkeydown: enter,
+    oninput: (event) => keepDraft(id, event.target.value),
+  });
   return h(
     "form",
-    { class: ["composer", !id && "first"], "data-key": "composer", onsubmit: send },
-    h("textarea", {
-      name: "text",
-      rows: 1,
-      maxlength: 16000,
-      "aria-label": "Your message",
-      placeholder: id ? "Reply" : "Describe your order",
-      onkeydown: enter,
-    }),
+    { class: ["composer", !id && "first"], "data-key": `composer ${id}`, onsubmit: submit },
+    Object.assign(box, { value: draftOf(id) }),
     h(
       "div",
       { class: "controls" },
@@ -207,26 +190,10 @@ function composer(id, running) {
 async function say(id, text) {
   const session = id ?? newId("chat");
   if (!id) go(`/chat/${session}`);
-  Object.assign(local, { session, sent: { text } });
-  app.refresh();
-  const ticket = await act("say", { session, text }, keyFor(session, text));
-  if (ticket) {
-    sessionStorage.removeItem(session);
-    local.sent = { text, saga: ticket.saga_id };
-  } else {
-    local.sent = null;
-    document.querySelector(".composer textarea").value = text;
-  }
-  app.refresh();
+  const sent = send(session, text);
   scrollToEnd();
-}
-
-/** A message that got no response may have arrived. If it is sent again next, even after a reload, it keeps its key. */
-function keyFor(session, text) {
-  const unconfirmed = JSON.parse(sessionStorage.getItem(session));
-  const key = unconfirmed?.text === text ? unconfirmed.key : newId("turn");
-  sessionStorage.setItem(session, JSON.stringify({ text, key }));
-  return key;
+  await sent;
+  if (location.pathname === `/chat/${session}`) scrollToEnd();
 }
 
 function scrollToEnd() {

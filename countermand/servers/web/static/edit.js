@@ -1,13 +1,17 @@
 // Editing a message, or having it answered again: first what that will undo, and afterwards what has remained.
 
+import { post } from "./api.js";
 import { act, app, may, newId } from "./app.js";
 import { h, icon } from "./dom.js";
 import { sagaLink, title } from "./words.js";
 
 // The turn whose confirmation is open, with the server's preview.
 let open = null;
+// The turns and their states, as a text that changes with them.
+let conversation = "";
 
-const numberOf = (saga) => Number(saga.id.split("/t").at(-1));
+/** A turn's number. */
+export const numberOf = (saga) => Number(saga.id.split("/t").at(-1));
 
 /** The turns that no edit has withdrawn. */
 export function branch(turns) {
@@ -20,11 +24,24 @@ export function isEdited(saga, label = open?.label) {
   return open?.id === saga.id && open.label === label;
 }
 
+/** Preview again whenever the conversation has changed, as by a revocation or in another window. */
+export async function keepPreviewCurrent(session, turns) {
+  conversation = JSON.stringify(turns.map(({ id, state, running, residuals }) => [id, state, running, residuals.length]));
+  if (open && !turns.some((saga) => isEdited(saga))) open = null;
+  if (!open || open.busy || open.previewed === conversation || turns.some((saga) => saga.running)) return;
+
+  const asked = Object.assign(open, { previewed: conversation, busy: "Checking …" });
+  const found = await post("edit/check", { session, turn: numberOf(asked) }).catch((error) => ({ refusal: error.message }));
+  Object.assign(asked, { refusal: "", busy: "", ...found });
+  app.refresh();
+}
+
 /** The button that opens a turn's confirmation: "Edit" with its text to change, or "Regenerate". */
 export function editButton(session, saga, label) {
   const preview = async () => {
+    const previewed = conversation;
     const found = await act("edit/check", { session, turn: numberOf(saga) });
-    open = found && { ...found, id: saga.id, label, key: newId("edit"), busy: false };
+    open = found && { ...found, id: saga.id, label, key: newId("edit"), previewed };
     app.refresh();
     requestAnimationFrame(() => {
       document.querySelector(".editing :is(textarea, button)")?.focus({ preventScroll: true });
@@ -36,7 +53,7 @@ export function editButton(session, saga, label) {
 
 /** The confirmation. */
 export function editForm(session, saga) {
-  const { label, newest, effects, key, busy } = open;
+  const { label, newest, effects, key, busy, problem, refusal } = open;
   const undone = effects.filter((effect) => effect.undo);
   const close = () => {
     open = null;
@@ -45,10 +62,10 @@ export function editForm(session, saga) {
   const send = async (event) => {
     event.preventDefault();
     const text = event.target.elements.text?.value ?? saga.said;
-    const sent = Object.assign(open, { busy: true });
+    const sent = Object.assign(open, { busy: "Undoing …", problem: "" });
     app.refresh();
-    if (await act("edit", { session, turn: numberOf(saga), newest, text }, key)) return close();
-    sent.busy = false;
+    const failed = (error) => Object.assign(sent, { busy: "", problem: error.message });
+    await post("edit", { session, turn: numberOf(saga), newest, text }, key).then(close, failed);
     app.refresh();
   };
   return h(
@@ -62,11 +79,12 @@ export function editForm(session, saga) {
       "Can't be undone",
       effects.filter((effect) => !effect.undo),
     ),
+    (refusal || problem) && h("p", { class: "warning", role: "alert" }, icon("alert"), refusal || problem),
     h(
       "div",
-      { class: "controls" },
-      h("button", { type: "button", disabled: busy, onclick: close }, "Cancel"),
-      h("button", { class: "main", disabled: busy }, busy ? "Undoing …" : undone.length ? "Undo and send" : "Send again"),
+      { class: "controls", "data-key": "controls" },
+      h("button", { type: "button", disabled: Boolean(busy), onclick: close }, "Cancel"),
+      h("button", { class: "main", disabled: Boolean(busy || refusal) }, busy || (undone.length ? "Undo and send" : "Send again")),
     ),
   );
 }

@@ -4,6 +4,7 @@ import { data, follow, get, post } from "./api.js";
 import { app, go, may, notice } from "./app.js";
 import { approvals, empty } from "./approvals.js";
 import { chat } from "./chat.js";
+import { conversations } from "./conversations.js";
 import { h, render } from "./dom.js";
 import { followLink, loginView, returnToPage } from "./login.js";
 import { orders } from "./orders.js";
@@ -15,6 +16,7 @@ import { batch, batches } from "./batches.js";
 const PAGES = [
   [/^\/(?:chat)?$/, chat],
   [/^\/chat\/(.+)$/, chat],
+  [/^\/conversations$/, conversations],
   [/^\/sagas$/, orders],
   [/^\/sagas\/(.+)$/, saga],
   [/^\/approvals$/, approvals],
@@ -60,7 +62,8 @@ function draw() {
   document.title = `${page.title(argument)} · Countermand`;
   const main = document.getElementById("page");
   main.className = page === chat ? (app.me.simulator ? "chat with-simulator" : "chat") : "";
-  const typing = document.activeElement?.matches(".composer textarea");
+  const focused = document.activeElement;
+  const isByKeyboard = focused.matches(":focus-visible");
   const following = atEnd();
   render(document.getElementById("header"), [navigation(path)]);
   const problem = topics.map((topic) => data.get(topic).problem).find(Boolean);
@@ -71,8 +74,9 @@ function draw() {
       : page.view(argument),
   ]);
   if (page === chat && argument && following && shown === path) scrollTo(0, document.body.scrollHeight);
-  // The first message changes the address, and the user keeps typing.
-  if (shown && shown !== path) ((typing && main.querySelector(".composer textarea")) || main).focus({ preventScroll: true });
+  // What had the focus may be gone, like a button that was pressed. A tap must not open a phone's keyboard.
+  if (!focused.isConnected || (shown && shown !== path))
+    ((isByKeyboard && main.querySelector(".composer textarea")) || main).focus({ preventScroll: true });
   shown = path;
 }
 
@@ -94,7 +98,7 @@ function navigation(path) {
       "ul",
       null,
       NAVIGATION.filter(([, , permission]) => may(permission)).map(([address, name, , waiting]) => {
-        const current = path.startsWith(address) || (path === "/" && address === "/chat");
+        const current = path.startsWith(address) || (["/", "/conversations"].includes(path) && address === "/chat");
         const number = waiting?.();
         return h(
           "li",
@@ -132,6 +136,8 @@ function lost(reason) {
 
 async function logout() {
   await post("logout", {});
+  // It has the user's drafts.
+  sessionStorage.clear();
   location.assign("/");
 }
 
@@ -155,7 +161,10 @@ document.addEventListener("click", (event) => {
     go(link.href);
   }
 });
-addEventListener("popstate", refresh);
+addEventListener("popstate", () => {
+  notice("");
+  refresh();
+});
 addEventListener("hashchange", start);
 app.refresh = refresh;
 await start();

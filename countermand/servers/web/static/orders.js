@@ -38,12 +38,13 @@ function filters() {
 }
 
 function topic() {
-  const { state, after, after_id } = search();
-  return `sagas:${query({ ...filters(), state, after, after_id })}`;
+  const { text, state, after, after_id } = search();
+  return `sagas:${query({ ...filters(), text, state, after, after_id })}`;
 }
 
 function undoControls(lines) {
-  const isFiltered = Object.keys(filters()).length > 0 && !search().state;
+  // A revocation has neither of these filters, so it would choose more orders than are listed.
+  const isFiltered = Object.keys(filters()).length > 0 && !search().state && !search().text;
   const lasts = lines.some(({ state }) => state === "committed" || state === "kept");
   return may("operate") && isFiltered && lasts && h("div", { class: "controls" }, revokeButton("Revoke these orders …", filters()));
 }
@@ -60,17 +61,18 @@ export const orders = {
       data
         .get("health")
         ?.health?.map((problem) => h("p", { class: "warning" }, icon("alert"), `${problem}: run countermand doctor.`)),
-      tiles(overview?.states),
-      may("inspect") && !searching && overview && charts(overview),
       searchForm(searching),
+      !search().text && tiles(overview?.states),
+      may("inspect") && !searching && overview && charts(overview),
       page?.sagas.length === 0 &&
         (searching
-          ? empty("No order matches", "Users, tools and ids must match exactly.", "search")
+          ? empty("No order matches", "An order must have all these words, in full. Try fewer.", "search")
           : empty("No orders yet", "Every order that is placed in a chat or a batch appears here.")),
       page?.sagas.length > 0 && [undoControls(page.sagas), table(page.sagas)],
       h(
         "nav",
         { class: "paging", "aria-label": "More orders" },
+        may("inspect") && h("a", { href: "/api/audit", download: true }, "Download the audit log"),
         search().after && h("a", { href: address({}) }, "Newest orders"),
         page?.next && h("a", { href: address(page.next) }, "Older orders"),
       ),
@@ -108,19 +110,28 @@ function searchForm(searching) {
   return h(
     "form",
     { class: "search", role: "search", "data-key": `search${location.search}`, onsubmit: find },
-    field("Order or provider id", "id"),
-    may("inspect") && [field("User", "user"), field("Tool", "tool", { list: "tools" }), field("Batch", "batch")],
-    field("From", "from", { type: "date" }),
-    field("To", "to", { type: "date" }),
-    h("datalist", { id: "tools" }, app.me.tools.map((tool) => h("option", { value: tool }))),
+    field("Order number, name, e-mail address or any word", "text", { type: "search", maxlength: 256 }),
     h("button", null, icon("search"), "Find"),
     searching && h("a", { href: "/sagas" }, "Show all"),
+    h(
+      "details",
+      { open: Object.keys(filters()).length > 0, "data-key": "filters" },
+      h("summary", null, "Filters"),
+      h(
+        "div",
+        null,
+        may("inspect") && [field("User", "user"), field("Tool", "tool", { list: "tools" }), field("Batch", "batch")],
+        field("From", "from", { type: "date" }),
+        field("To", "to", { type: "date" }),
+      ),
+    ),
+    h("datalist", { id: "tools" }, app.me.tools.map((tool) => h("option", { value: tool }))),
   );
 }
 
 function table(lines) {
   const head = (text, kind) => h("th", { scope: "col", class: kind }, text);
-  const heads = [head("Order"), may("inspect") && head("User"), head("Amount", "amount"), head("State"), head("Started")];
+  const heads = [head("Order"), may("inspect") && head("User, application"), head("Amount", "amount"), head("State"), head("Started")];
   return h(
     "table",
     { class: "list orders", "data-key": "orders" },
@@ -139,7 +150,7 @@ function row(line) {
       h("a", { href: sagaLink(line.id) }, line.summary || "No effect so far"),
       line.cause && h("small", null, line.cause.kind === "revoked" && "Revoked: ", line.cause.message),
     ),
-    may("inspect") && h("td", { class: "who", title: line.user }, line.user),
+    may("inspect") && h("td", { class: "who", title: line.user }, line.user, h("small", { title: line.application }, line.application)),
     h("td", { class: ["amount", line.state] }, line.money.join(", ")),
     h("td", null, badge(line.state)),
     h("td", { class: "soft" }, moment(line.started)),

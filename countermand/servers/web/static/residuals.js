@@ -1,7 +1,7 @@
 // Effects that could not be undone, until an operator has decided each.
 
-import { data } from "./api.js";
-import { act, may } from "./app.js";
+import { data, post } from "./api.js";
+import { app, may, notice } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
 import { fields, sagaLink, title } from "./words.js";
@@ -10,11 +10,13 @@ export const residuals = {
   title: () => "Residuals",
   topics: () => ["residuals"],
   view() {
-    const { residuals: held, unresponsive = [] } = data.get("residuals") ?? {};
+    const { residuals: held, unresponsive = [], has_more: hasMore } = data.get("residuals") ?? {};
     const healing = held?.filter((report) => !needsPerson(report));
     return [
       h("h1", null, "Residuals"),
       h("p", { class: "lead" }, "Effects that remain although their order did not commit."),
+      hasMore &&
+        h("p", { class: "warning" }, "These are only the newest. ", h("a", { href: "/sagas?state=needs_attention" }, "Show all")),
       healing?.length === 0 &&
         !undecided() &&
         empty("Nothing needs a decision", "An effect that can't be undone appears here."),
@@ -33,8 +35,8 @@ export function undecided() {
   return held.filter(needsPerson).length + unresponsive.length;
 }
 
-function needsPerson({ saga }) {
-  return saga.state === "needs_attention";
+function needsPerson({ state }) {
+  return state === "needs_attention";
 }
 
 function silentCard(saga) {
@@ -46,74 +48,53 @@ function silentCard(saga) {
   );
 }
 
-function card({ saga, decisions, order }) {
+function card(saga) {
+  const { id, cause, decisions, order } = saga;
   return h(
     "article",
-    { class: "card", "data-key": saga.id },
+    { class: "card", "data-key": id },
     h(
       "header",
       null,
-      h("h2", null, h("a", { href: sagaLink(saga.id) }, order?.summary || saga.id)),
+      h("h2", null, h("a", { href: sagaLink(id) }, order?.summary || id)),
       order && h("span", { class: "soft" }, [order.user, ...order.money].filter(Boolean).join(" · ")),
     ),
-    saga.cause && h("p", { class: "soft" }, saga.cause.message),
-    saga.residuals.toReversed().map((one) =>
-      residualForm(
-        saga.id,
-        one,
-        decisions.filter((past) => past.decision.step_no === one.step_no),
-      ),
-    ),
+    [cause?.message, ...decisions].map((text) => text && h("p", { class: "soft" }, text)),
+    saga.residuals.toReversed().map((one) => residualForm(saga, one)),
   );
-}
-
-/** The choices that need a note. */
-const NOTES = {
-  give_up: "Say why the effect may remain",
-  done_by_hand: "Say how you have undone it",
-  accept: "Say why the order may stand as it is",
-};
-
-/** What an operator can decide, each with its button's text and whether it is the usual choice. */
-function choices({ status, conflict }) {
-  if (conflict?.fingerprint === "not_undoable")
-    return [
-      ["retry", "Ask again"],
-      ["overwrite", "Undo all steps"],
-      ["keep", "Undo the other steps"],
-      ["accept", "Accept the order", true],
-    ];
-  if (conflict)
-    return [
-      ["retry", "Undo again"],
-      ...(conflict.fingerprint ? [["overwrite", "Overwrite their change"]] : []),
-      ["keep", "Keep their change", true],
-    ];
-  if (status === "in_effect") return [["give_up", "Leave it"], ["done_by_hand", "I undid it"], ["accept", "Accept the order", true]];
-  const retry = status === "waiting" ? ["retry", "Undo out of order"] : ["retry", "Undo again", true];
-  return [["give_up", "Leave it"], ["done_by_hand", "I undid it"], retry];
 }
 
 function difference({ name, old, ours, current }) {
   return [h("h4", null, name || "The value"), fields({ before_the_call: old, after_the_call: ours, now: current })];
 }
 
-/** One residual, with the buttons to decide it. */
-export function residualForm(saga, residual, decisions = []) {
-  const decide = async (event, choice) => {
-    const form = event.target.closest("form");
-    const reason = form.elements.reason;
-    if (choice in NOTES && !reason.value.trim()) {
-      reason.setCustomValidity(`${NOTES[choice]}: it is recorded in the audit log.`);
-      reason.reportValidity();
-      return;
-    }
+// What has come of this window's last decision on a step that is still undecided, by the saga and the step.
+const attempts = new Map();
+
+/** One residual, with the buttons for the decisions that its saga would admit. */
+export function residualForm({ id: saga, offers: admitted }, residual) {
+  const name = `${saga} ${residual.step_no}`;
+  const { busy, problem, probeObjects } = attempts.get(name) ?? {};
+  const decide = async (event, { choice, needs_reason: needsReason, despiteProbe = false }) => {
+    const reason = event.target.form.elements.reason;
+    reason.setCustomValidity(needsReason && !reason.value.trim() ? "Say why: it is recorded in the audit log." : "");
+    if (attempts.get(name)?.busy || !reason.reportValidity()) return;
     if (choice === "done_by_hand" && !confirm(`Do you vouch that "${title(residual.tool)}" has no effect any more?`)) return;
-    const buttons = [...form.querySelectorAll("button")];
-    for (const button of buttons) button.disabled = true;
-    await act("residuals", { saga, step: residual.step_no, choice, reason: reason.value });
-    for (const button of buttons) button.disabled = false;
+
+    attempts.set(name, { busy: true });
+    notice("");
+    app.refresh();
+    const decision = { saga, step: residual.step_no, choice, reason: reason.value, despite_probe: despiteProbe };
+    const result = await post("residuals", decision).catch((error) => ({ outcome: error.message }));
+    attempts.set(name, result.settled ? {} : { problem: result.outcome, probeObjects: result.probe_objects });
+    // The form is gone once its step is decided, here or by somebody else.
+    if (result.settled || !reason.isConnected) notice(`${title(residual.tool)}: ${result.outcome}`, result.settled);
+    app.refresh();
   };
+  const offers = [...(admitted[residual.step_no] ?? [])];
+  if (probeObjects) offers.push({ choice: "done_by_hand", label: "It is gone all the same", needs_reason: true, despiteProbe: true });
+  const button = (offer) =>
+    h("button", { type: "button", "aria-disabled": busy && "true", onclick: (event) => decide(event, offer) }, offer.label);
   return h(
     "form",
     { class: "residual", "data-key": `residual-${residual.step_no}`, onsubmit: (event) => event.preventDefault() },
@@ -121,21 +102,21 @@ export function residualForm(saga, residual, decisions = []) {
     h("p", null, residual.message),
     residual.conflict?.differences.map(difference),
     h("p", { class: "soft" }, "Key ", h("code", null, residual.key)),
-    decisions.map((past) => h("p", { class: "soft" }, `${past.decision.by}: ${past.detail}`)),
     may("operate") &&
-      h(
-        "div",
-        { class: "decide" },
-        h("input", {
-          name: "reason",
-          "aria-label": "Note",
-          placeholder: "Note, for the audit log",
-          maxlength: 1000,
-          oninput: (event) => event.target.setCustomValidity(""),
-        }),
-        choices(residual).map(([choice, text, main]) =>
-          h("button", { type: "button", class: main && "main", onclick: (event) => decide(event, choice) }, text),
+      offers.length > 0 && [
+        h(
+          "div",
+          { class: "decide", "data-key": "decide" },
+          h("input", {
+            name: "reason",
+            "aria-label": "Note",
+            placeholder: "Note, for the audit log",
+            maxlength: 1000,
+            oninput: (event) => event.target.setCustomValidity(""),
+          }),
+          offers.map(button),
         ),
-      ),
+        problem && h("p", { class: "problem", role: "alert" }, problem.charAt(0).toUpperCase(), problem.slice(1)),
+      ],
   );
 }

@@ -49,15 +49,16 @@ export function isRevocable({ state, steps }) {
   return app.me.undoes && ["committed", "kept"].includes(state) && hasUndo;
 }
 
-/** Read a job until it rests. */
+/** Read a job for as long as it may change. */
 async function watch(job) {
   const own = { ...(shown.job === job ? shown : {}), job };
   shown = own;
   while (shown === own && location.pathname.endsWith(job)) {
     Object.assign(own, await get(`revocations/${job}`).then((found) => ({ found }), (problem) => ({ problem })));
     app.refresh();
-    if (own.problem || !["previewing", "revoking"].includes(own.found.phase)) return;
-    await new Promise((wake) => setTimeout(wake, POLL_MILLISECONDS));
+    if (own.problem || !own.found.may_change) return;
+    // A finished job only waits for decisions, and reading it takes longer.
+    await new Promise((wake) => setTimeout(wake, own.found.phase === "done" ? 5 * POLL_MILLISECONDS : POLL_MILLISECONDS));
   }
   if (shown === own) shown = { job: "" };
 }
@@ -108,12 +109,10 @@ function label(outcome) {
   return PROSPECTS[outcome] ?? STATES[outcome];
 }
 
-function figures({ confirmation, preview, done, amounts }) {
+function figures({ confirmation, preview, done, amounts, money_label: moneyLabel }) {
   const numbers = Object.entries((confirmation ? done : preview).sagas);
   const rows = numbers.map(([outcome, number]) => [label(outcome)[0], number.toLocaleString("en")]);
-  // The amounts leave out the orders that are not fully undone, whose payments may have been refunded.
-  const returned = done.sagas.compensating || done.sagas.needs_attention ? "Money returned, at least" : "Money returned";
-  if (amounts.length) rows.push([confirmation ? returned : "Money to return", amounts.join(", ")]);
+  if (amounts.length) rows.push([moneyLabel, amounts.join(", ")]);
   return h(
     "dl",
     { class: "figures" },

@@ -6,13 +6,13 @@ import { h, icon } from "./dom.js";
 import { residualForm } from "./residuals.js";
 import { isRevocable, revokeButton } from "./revocations.js";
 import { spoken, summary, track } from "./track.js";
-import { badge, moment, ordinal, stateOf, title } from "./words.js";
+import { badge, moment, ordinal, stateOf } from "./words.js";
 
 // The audit log of the shown saga; it grows when the saga closes.
 let audit = { key: "", receipts: [], problem: "" };
 
 async function readAudit(saga) {
-  const key = `${saga.id} ${saga.state} ${saga.running}`;
+  const key = `${saga.id} ${saga.state} ${saga.running} ${saga.decisions.length}`;
   if (audit.key === key) return;
   audit = { key, receipts: [], problem: "" };
   // The entries are written just after the saga has closed.
@@ -43,6 +43,7 @@ export const saga = {
         `Started ${moment(shown.started)}${shown.by ? ` by ${shown.by}` : ""} · ${summary(shown)}`,
         links(shown),
       ),
+      guidance(shown),
       track(shown),
       remains(shown),
       actions(shown),
@@ -52,17 +53,24 @@ export const saga = {
   },
 };
 
+function guidance({ guidance: { meaning, cause, remains: left, next_step: nextStep }, decisions }) {
+  return h(
+    "section",
+    { class: "card guidance", "data-key": "guidance" },
+    h("p", null, [cause, meaning, left].join(" ")),
+    decisions.map((text) => h("p", { class: "soft" }, text)),
+    may("inspect") && h("p", null, h("strong", null, "Next: "), nextStep),
+  );
+}
+
 function remains(shown) {
-  if (shown.running || !shown.residuals.length) return null;
-  if (shown.state !== "partly_compensated")
-    return h(
-      "section",
-      { class: "card" },
-      h("h2", null, "Not undone yet"),
-      shown.residuals.toReversed().map((residual) => residualForm(shown.id, residual)),
-    );
-  const names = shown.residuals.map((one) => title(one.tool)).join(", ");
-  return h("p", { class: "soft" }, icon("lock"), ` Can't be undone, and remains in effect: ${names}`);
+  if (shown.running || !["compensating", "needs_attention"].includes(shown.state) || !shown.residuals.length) return null;
+  return h(
+    "section",
+    { class: "card", "data-key": "remains" },
+    h("h2", null, "Not undone yet"),
+    shown.residuals.toReversed().map((residual) => residualForm(shown, residual)),
+  );
 }
 
 function links(shown) {

@@ -48,7 +48,7 @@ export function track(saga) {
 
 function cause(saga) {
   if (saga.cause?.kept) return [h("strong", null, "Not completed, finished calls kept: "), saga.cause.message];
-  const word = saga.cause?.kind === "revoked" ? "Revoked: " : "Rolled back: ";
+  const word = saga.cause?.kind === "revoked" ? "Revoked: " : saga.state === "compensated" ? "Rolled back: " : "Stopped: ";
   if (saga.cause) return [h("strong", null, word), saga.cause.message];
   return "Rolled back";
 }
@@ -123,6 +123,8 @@ function doCell(step) {
     { class: "do" },
     h("span", { class: "name" }, titleOfCall(step.tool), tone === "finished" && h("span", { class: "unseen" }, ", done")),
     step.money && h("span", { class: "money" }, step.money),
+    step.about && h("small", { class: "about" }, step.about),
+    step.returned && h("small", { class: "about" }, `Returned ${step.returned}`),
     notes.length > 0 && h("small", null, notes.join(" · ")),
   );
 }
@@ -131,6 +133,8 @@ function undoCell(step, saga) {
   const { state, no, how, verified, vouched_by: operator } = step.undo;
   const residual = !saga.running && saga.residuals.find((left) => left.step_no === step.no);
   const [tone, word] = REMAINS[residual?.status] ?? [];
+  if (residual && saga.state === "partly_compensated" && step.effect !== "irreversible")
+    return h("span", { class: "undo failed" }, h("span", { class: "name" }, "Left as it is"), h("small", null, residual.message));
   if (word) {
     const why = residual.status === "waiting" ? how : residual.message;
     return h("span", { class: ["undo", tone] }, h("span", { class: "name" }, word), h("small", null, why));

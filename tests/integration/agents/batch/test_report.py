@@ -102,7 +102,7 @@ def test_the_html_page_is_self_contained(report: BatchReport) -> None:
     assert [tag for tag, _ in page.found].count("rect") == 4
     assert "134.00 USD" in page.text
     assert "no <route> & no mail" in page.text
-    assert "countermand saga resolve b/l3 4 --retry" in page.text
+    assert "countermand saga show b/l3" in page.text
 
 
 def test_the_html_page_of_a_batch_without_results_says_so(report: BatchReport) -> None:

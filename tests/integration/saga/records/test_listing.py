@@ -36,5 +36,7 @@ async def test_an_open_saga_is_found_by_its_origin(sagas: Countermand) -> None:
     await until(partial(states, user=name))
 
     assert await states(thread=name) == ["open"]
+    assert await states(text=f"{name} Flight") == ["open"]
+    assert await states(text=f"{name} hotel") == []
     assert await states(started_by=name) == ["open"]
     assert await states(thread=name, started_by="somebody else") == []

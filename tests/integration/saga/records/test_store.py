@@ -1,5 +1,6 @@
 """The record's database: its schema, searches, pages and counts."""
 
+import asyncio
 import os
 from collections.abc import Generator
 from contextlib import closing
@@ -15,7 +16,7 @@ from temporalio.client import Client
 from countermand import TenantScope, compensable
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
-from countermand.saga.audit.database import SEALED_RECORDS, LogTables, read_log
+from countermand.saga.audit.database import SEALED_RECORDS, LogTables, WordRow, read_log
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
@@ -23,12 +24,13 @@ from countermand.saga.audit.receipt_checks import AuditFindingKind, check_record
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.encryption import envelope_of
-from countermand.saga.records.search import SagaQuery, contents_of, effect_terms, term
+from countermand.saga.records.search import SagaQuery, call_in_words, contents_of, effect_terms, result_in_words, term
 from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.saga.storage.database import writing
 from countermand.saga.storage.rekeying import EncryptedColumns
@@ -173,6 +175,73 @@ async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: C
     with log.engine.connect() as connection:
         stored = str([connection.execute(select(table)).all() for table in LogTables.metadata.sorted_tables])
     assert [secret for secret in ("Paris", "bk_a") if secret in stored] == []
+
+
+def parcel(name: str, owner: Principal = ADA, *, to: str = "Zoë.Roth@example.com", **changes: object) -> ClosedSaga:
+    saga = booking(name, owner, **changes)  # pyright: ignore[reportArgumentType]
+    step = saga.steps[0].changed(args={"to": to, "password": "Sunflower42"}, result={"result": "Order 57123 is placed"})
+    return saga.model_copy(update={"steps": (step,)})
+
+
+async def names(records: SagaRecordStore, client: Client, scope: Scope | None, text: str) -> list[str]:
+    return [line.id for line in await records.search(client, scope, SagaQuery(text=text))]
+
+
+async def test_sagas_are_found_by_any_of_their_words_within_a_scope(client: Client, log: AuditLog) -> None:
+    records = await records_with(
+        client,
+        log,
+        parcel("monday-1f/line-7", days_ago=2),
+        parcel("bobs", Principal(tenant="acme", user="bob"), to="roth@example.com", days_ago=1),
+        parcel("foreign", Principal(tenant="globex", user="ada")),
+    )
+    for scope, text, expected in (
+        (ACME, "#57123", ["bobs", "monday-1f/line-7"]),
+        (ADA, "57123", ["monday-1f/line-7"]),
+        (None, "57123 ada", ["foreign", "monday-1f/line-7"]),
+        (ACME, "ZOË.ROTH@example.com", ["monday-1f/line-7"]),
+        (ACME, "roth@example.com", ["bobs"]),
+        (ACME, "roth", ["bobs", "monday-1f/line-7"]),
+        (ACME, "bob", ["bobs"]),
+        (ACME, "monday line-7", ["monday-1f/line-7"]),
+        (ACME, "5712", []),
+        (ACME, "Sunflower42", []),
+        (ACME, "%", []),
+    ):
+        assert await names(records, client, scope, text) == expected, (scope, text)
+
+
+async def test_words_are_keyed_survive_a_new_key_and_are_erased(client: Client, log: AuditLog, tmp_path: Path) -> None:
+    def with_keys(*keys: bytes) -> Client:
+        return Client(client.service_client, data_converter=data_converter(AesGcmCipher(keys)))
+
+    def stored(log: AuditLog) -> set[int]:
+        with log.engine.connect() as connection:
+            return set(connection.scalars(select(WordRow.word)))
+
+    old, new = os.urandom(32), os.urandom(32)
+    records = await records_with(with_keys(old), log, parcel("a"))
+    with pytest.raises(AuditError, match="needs the key"):
+        await names(records, with_keys(new), ACME, "57123")
+    await asyncio.gather(*(records.index_words(with_keys(old)) for _ in range(3)))
+    (tmp_path / "other").mkdir()
+    create_development_key(tmp_path / "other")
+    with closing(AuditLog.in_folder(tmp_path / "other")) as other:
+        await (await records_with(with_keys(old), other, parcel("a"))).index_words(with_keys(old))
+        assert stored(log).isdisjoint(stored(other))
+
+    list(EncryptedColumns(log.engine, SEALED_RECORDS).rekey(envelope_of(with_keys(new, old))))
+    await records_with(with_keys(new), log, parcel("a", state=SagaState.COMPENSATED))
+    assert await names(records, with_keys(new), ACME, "57123") == ["a"]
+
+    await records.erase(ADA)
+    assert stored(log) == set()
+
+
+def test_a_quantity_does_not_read_as_an_order_number() -> None:
+    step = booking("a").steps[0].changed(args={"order": {"items": {"Fries": 1}}}, result={"status": "paid", "id": 7})
+
+    assert (call_in_words(step, Toolset()), result_in_words(step)) == ("fries 1", "id 7, status paid")
 
 
 @pytest.mark.parametrize("order", [1, -1])

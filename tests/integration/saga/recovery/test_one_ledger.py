@@ -30,9 +30,11 @@ from countermand.saga import workflow_saga
 from countermand.saga.history.load import load
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.records.listing import search_sagas
+from countermand.saga.records.search import SagaQuery
 from countermand.saga.recovery.completion_delivery import landed, reopen_step
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
-from countermand.saga.recovery.saga_reader import SagaDetail, list_sagas, read_saga
+from countermand.saga.recovery.saga_reader import SagaDetail, read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from countermand.tools import ListedEffect
@@ -262,7 +264,7 @@ async def test_two_sagas_with_one_id_are_settled_apart(agency: Agency) -> None:
     await agency.decide(1, ResidualAction.RETRY, earlier)
 
     async def are_listed() -> bool:
-        states = {saga.id: saga.state for saga in await list_sagas(agency.client, limit=1000)}
+        states = {saga.name: saga.state for saga in await search_sagas(agency.client, None, SagaQuery(text=agency.id))}
         return (states.get(earlier), states.get(agency.id)) == (SagaState.COMPENSATED, SagaState.COMMITTED)
 
     await until(are_listed)

@@ -117,7 +117,7 @@ async def test_a_failed_refund_keeps_the_room_listed(
     await resolve(sagas, saga_id, 2, ResidualAction.RETRY)
 
     assert (len(hotel.rooms), hotel.charges) == (1, [])
-    assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book"])
+    assert await outcome(sagas, saga_id) == (SagaState.PARTLY_COMPENSATED, ["book"])
 
 
 async def test_an_orphan_with_the_rooms_number_does_not_replace_it(hotel: Hotel, sagas: Countermand) -> None:
@@ -130,7 +130,7 @@ async def test_an_orphan_with_the_rooms_number_does_not_replace_it(hotel: Hotel,
     hotel.charges.clear()
     await resolve(sagas, saga_id, 1, ResidualAction.DONE_BY_HAND)
 
-    assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book"])
+    assert await outcome(sagas, saga_id) == (SagaState.PARTLY_COMPENSATED, ["book"])
 
 
 @pytest.mark.parametrize("find_failed_refund", [by_reconciliation, by_webhook])
@@ -164,4 +164,4 @@ async def test_a_repair_needs_neither_a_worker_nor_the_sagas_record(
         await resolve(sagas, saga_id, 2, ResidualAction.RETRY)
 
         assert (len(hotel.rooms), hotel.charges) == (1, [])
-        assert await outcome(sagas, saga_id) == (SagaState.NEEDS_ATTENTION, ["book"])
+        assert await outcome(sagas, saga_id) == (SagaState.PARTLY_COMPENSATED, ["book"])

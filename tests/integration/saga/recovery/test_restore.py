@@ -25,13 +25,15 @@ from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.types import ANONYMOUS
+from countermand.saga.records.listing import search_sagas
+from countermand.saga.records.search import SagaQuery
 from countermand.saga.recovery.backup_restore import check_no_workers, hold_everything
 from countermand.saga.recovery.completion_delivery import reopen_step
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile, repair
 from countermand.saga.recovery.revoking import NotRevocable, revoke_as
-from countermand.saga.recovery.saga_reader import list_sagas, read_saga
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.send import decide
 from countermand.saga.revocation.client import revoke
 from countermand.saga.revocation.job import RevocationJob, RevocationJobInput, RevocationJobStatus
@@ -223,8 +225,9 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
 
     assert {*held.sagas} == {*again.sagas} == {revoked, lost, healing.id, turn, unbegun}
     assert {*held.stopped} == {busy.chat.session, "batch/b"}
-    listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
-    assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
+    listed = {line.id: line.state for line in await search_sagas(client, None, SagaQuery())}
+    assert listed == dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)
+    assert (await read_saga(client, committed, queries=False)).state is SagaState.COMMITTED
     async with build_worker(client, task_queue=env.task_queue):
         swept = await sweep(client, SweepInput())
         assert (swept.recovered, swept.problems) == ((), ())

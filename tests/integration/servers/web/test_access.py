@@ -70,6 +70,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("GET /api/me", None, EVERYONE),
         ("GET /api/sagas", None, EVERYONE),
         ("GET /api/live", None, EVERYONE),
+        ("GET /api/audit", None, STAFF | callers("viewer approver operator", "foreign")),
         ("GET /api/audit/{saga:path}", None, STAFF),
         ("POST /api/say", {"session": session, "text": "hi"}, OWNER),
         ("POST /api/edit/check", {"session": session, "turn": 1}, OWNER),

@@ -275,7 +275,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await expect(page.get_by_role("heading", name="Report")).to_be_visible()
     await page.locator(".prospects a").click()
     await expect(page.locator(".head .badge")).to_have_text("Partly undone")
-    await expect(page.get_by_text("remains in effect: Send confirmation")).to_be_visible()
+    await expect(page.get_by_text("Not undone: Send confirmation")).to_be_visible()
     await expect(page.locator("[data-key=step-2] .undo.done")).to_contain_text("Undone")
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
     await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")

@@ -43,7 +43,7 @@ async def test_a_message_that_is_sent_again_after_a_lost_response_cancels_one_or
 
     await page.route("**/api/say", lose_response, times=1)
     await _send(page, "cancel my last order")
-    await expect(page.locator("#notice")).to_be_visible()
+    await expect(page.locator(".outgoing .warning")).to_be_visible()
     await expect(page.get_by_text("Since then, this was partly undone.")).to_be_visible()
     if reloads:
         await page.reload()

@@ -42,7 +42,7 @@ def test_only_staff_see_results(*, is_staff: bool) -> None:
     step = step.model_copy(update={"subjects": (ReferencedObjectView(tool="take_room", result=result),)})
     view = SagaView(id=call.saga_id, state=SagaState.OPEN, running=True, steps=(step,))
 
-    assert str(view.shown(with_errors=is_staff)).count("Bob Miller") == (2 if is_staff else 0)
+    assert str(view.shown(with_errors=is_staff)).count("Bob Miller") == (3 if is_staff else 0)
 
 
 @pytest.mark.parametrize(("tool", "is_shown"), [("interrupt", True), ("pay", False)])

@@ -1,0 +1,121 @@
+"""The index that finds a saga by any of its words, such as an order number or an e-mail address.
+
+People's words are easy to guess, so a plain digest would reveal them. The index has keyed digests, and its random key
+is encrypted like a record.
+
+The index is computed from the records, in the order of the audit log. So it covers those of earlier releases too, and
+no saga waits for it. The janitor keeps it nearly current, and each search first adds the rest.
+"""
+
+import hmac
+import re
+import secrets
+import unicodedata
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple, Self
+
+from pydantic import Field
+from sqlalchemy import Connection, Row, delete, func, insert, select
+
+from countermand.saga.audit.database import RecordRow, RecordVersionRow, WordIndexRow, WordRow
+from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.masking import masked_json
+from countermand.saga.model.serialization import leaves_in
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.records.search import ids_in
+from countermand.saga.storage.envelope import StorageLocation
+
+KEY_LOCATION = StorageLocation("", "key of the search index", "words")
+
+_WORD = re.compile(r"\w[\w.+-]{0,63}@[\w-]+(?:\.[\w-]+)+|[^\W_]+")
+"""An e-mail address, or a run of letters and digits."""
+
+_MAX_WORDS = 500
+_LONGEST_VALUE = 1_000
+
+_COMMON = 2_000
+"""How many sagas with a word are counted, to find the rarest word of a search."""
+
+
+def words_in(text: str) -> list[str]:
+    """Split a text into words, without regard to case and punctuation."""
+    return _WORD.findall(unicodedata.normalize("NFKC", text).casefold())
+
+
+def words_of(names: Iterable[str | None], steps: Sequence[RecordedStep]) -> set[str]:
+    """Return the first words of a saga: of its ``names``, such as its id and summary, of its ids, and of its calls."""
+    calls = [part for step in steps for part in (step.result, step.args)]
+    values = [str(value)[:_LONGEST_VALUE] for _, value in leaves_in(masked_json([*calls])) if value is not None]
+    text = " ".join([*filter(None, names), *ids_in([*calls], set()), *values])
+    # An address is also found by its parts.
+    words = dict.fromkeys([*words_in(text), *words_in(text.replace("@", " "))])
+    return set(islice(words, _MAX_WORDS))
+
+
+class WordKey(FrozenModel):
+    """The key of the index."""
+
+    secret: str = Field(repr=False)
+
+    @classmethod
+    def new(cls) -> Self:
+        """A random key."""
+        return cls(secret=secrets.token_hex(32))
+
+    def digests(self, words: Iterable[str]) -> set[int]:
+        """Return the words as the index has them, in 64 bits each."""
+        secret = self.secret.encode()
+        return {int.from_bytes(hmac.digest(secret, word.encode(), "sha256")[:8], signed=True) for word in words}
+
+
+class Backlog(NamedTuple):
+    """The index's row, if it has one, and the first versions of records that it lacks."""
+
+    next_leaf: int
+    key: bytes | None
+    versions: Sequence[Row[int, bytes, bytes, str, str | None, str, str]]
+
+
+def read_backlog(limit: int, connection: Connection) -> Backlog:
+    """Read what is to be added next."""
+    next_leaf, key = connection.execute(select(WordIndexRow.next_leaf, WordIndexRow.key)).first() or (0, None)
+    location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
+    versions = (
+        select(RecordVersionRow.leaf, RecordVersionRow.line, RecordVersionRow.body, *location_columns)
+        .join(RecordRow, RecordRow.id == RecordVersionRow.record)
+        .where(RecordVersionRow.leaf >= next_leaf)
+        .order_by(RecordVersionRow.leaf)
+    )
+    return Backlog(next_leaf, key, connection.execute(versions.limit(limit)).all())
+
+
+def add(backlog: Backlog, new_key: bytes, by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
+    """Add the digests of a backlog's versions, unless another process was first. ``new_key`` is for an empty index."""
+    next_leaf, key, _ = read_backlog(0, connection)
+    if next_leaf != backlog.next_leaf:
+        return
+    connection.execute(delete(WordIndexRow))
+    connection.execute(insert(WordIndexRow).values(next_leaf=max(by_leaf) + 1, key=key or new_key))
+
+    # The records are looked up again, since one may have been erased meanwhile.
+    records = select(RecordVersionRow.leaf, RecordRow.id, RecordRow.started).where(
+        RecordRow.id == RecordVersionRow.record, RecordVersionRow.leaf.in_(by_leaf)
+    )
+    found = connection.execute(records).all()
+    rows = {(record, word, started) for leaf, record, started in found for word in by_leaf[leaf]}
+    columns = (WordRow.record, WordRow.word, WordRow.started)
+    known = connection.execute(select(*columns).where(WordRow.record.in_([row.id for row in found])))
+    if new := rows.difference(map(tuple, known)):
+        values = [{"record": record, "word": word, "started": started} for record, word, started in new]
+        connection.execute(insert(WordRow), values)
+
+
+def rarest_first(digests: Collection[int], connection: Connection) -> list[int]:
+    """Sort the words of a search, so that the database starts from the fewest sagas."""
+
+    def count(word: int) -> int:
+        first = select(WordRow.record).filter_by(word=word).limit(_COMMON).subquery()
+        return connection.execute(select(func.count()).select_from(first)).scalar_one()
+
+    return sorted(digests, key=count)
