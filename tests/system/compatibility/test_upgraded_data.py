@@ -132,6 +132,12 @@ async def test_every_saga_is_shown_and_listed_as_it_was(travel: Deployment, stat
     assert {saga.id: saga.state for saga in listed} == {report.id: report.state for report in reports}
 
 
+async def test_an_old_saga_is_found_by_a_word(travel: Deployment, state: Path) -> None:
+    found = await search_sagas(await travel.sagas.client(), TenantScope(), SagaQuery(text="hotel"))
+
+    assert [saga.id for saga in found] == [saga_of(state, "hotel")]
+
+
 async def test_a_batch_has_its_results(travel: Deployment, state: Path) -> None:
     batch_id = saga_of(state, "tram").partition("/")[0]
 
