@@ -21,7 +21,7 @@ from typing import NamedTuple
 from pydantic import JsonValue
 
 from countermand.agents.batch.lines import MAX_LINES, BatchInvalid
-from countermand.agents.batch.workbooks import MAX_UNPACKED_BYTES, is_workbook, visible_sheets
+from countermand.agents.batch.workbooks import MAX_UNPACKED_BYTES, WorkbookRow, is_workbook, visible_sheets
 
 MAX_FILE_BYTES = 64_000_000
 
@@ -76,11 +76,23 @@ def _decode(content: bytes, encoding: str) -> str:
 
 
 def _read_workbook(content: bytes, needed: set[str]) -> Sheet:
-    sheets = {title: _filled(map(Row._make, enumerate(rows, 1))) for title, rows in visible_sheets(content).items()}
+    doubts: dict[tuple[str, int], str] = {}
+
+    def numbered(title: str, rows: Iterable[WorkbookRow]) -> Iterator[Row]:
+        for number, (cells, doubt) in enumerate(rows, 1):
+            if doubt:
+                doubts[title, number] = doubt
+            yield Row(number, cells)
+
+    sheets = {title: _filled(numbered(title, rows)) for title, rows in visible_sheets(content).items()}
     tops = {title: [*islice(rows, _TOP_ROWS)] for title, rows in sheets.items()}
     match [title for title, top in tops.items() if any(_is_header(row.cells, needed) for row in top)]:
         case [title]:
-            return _table([*tops[title], *sheets[title]], needed)
+            sheet = _table([*tops[title], *sheets[title]], needed)
+            for row in sheet.rows:
+                if doubt := doubts.get((title, row.number)):
+                    raise BatchInvalid(doubt, row.number)
+            return sheet
         case [one, other, *_]:
             raise BatchInvalid(f"the sheets {one!r} and {other!r} both have the columns: hide or delete one")
         case _:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 from zipfile import ZipFile
 
 from openpyxl import load_workbook
@@ -28,12 +28,27 @@ _LOCAL_FORMATS = {FORMAT_DATE_XLSX14: "yyyy-mm-dd", FORMAT_DATE_XLSX22: "yyyy-mm
 _DOT_IN_DATE = re.compile(r"(?<=[dmyh])\.", re.IGNORECASE)
 
 
+_SUM_OF_ROWS = re.compile(r"=(?:SUBTOTAL\(|SUM\([A-Z]+(\d+):[A-Z]+(?!\1\b)\d+)")
+"""Matches a spreadsheet's own sums below a column. A row's own cells, and a running total with ``$``, are values."""
+
+_ROW = re.compile(rb"<(?:\w+:)?row\b([^>]*)>")
+_ROW_NUMBER = re.compile(rb"""\br=["'](\d+)""")
+_HIDDEN = re.compile(rb"""\bhidden=["'](?:1|true)""")
+
+
+class WorkbookRow(NamedTuple):
+    """A row's cells, and why it may not be meant to run; empty if nothing suggests that."""
+
+    cells: list[str]
+    doubt: str
+
+
 def is_workbook(content: bytes) -> bool:
     """Whether a file is a ZIP archive like XLSX, or a compound file like XLS, whatever its name."""
     return content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0"))
 
 
-def visible_sheets(content: bytes) -> dict[str, Iterator[list[str]]]:
+def visible_sheets(content: bytes) -> dict[str, Iterator[WorkbookRow]]:
     """The rows of each sheet, by its title. This, and reading them, may raise ``BatchInvalid``."""
     with _as_invalid():
         size = sum(part.file_size for part in ZipFile(io.BytesIO(content)).infolist())
@@ -58,17 +73,36 @@ def _as_invalid() -> Generator[None]:
         raise BatchInvalid(f"it can't be read as an Excel workbook ({str(error)[:80]}): {advice}") from error
 
 
-def _rows(formulas: Any, values: Any) -> Iterator[list[str]]:  # noqa: ANN401 - openpyxl's read-only classes are untyped
+def _rows(formulas: Any, values: Any) -> Iterator[WorkbookRow]:  # noqa: ANN401 - openpyxl's read-only classes are untyped
     # Some programs state too small a size, which would cut the table off.
     formulas.reset_dimensions()
     values.reset_dimensions()
     calculated = enumerate(values.iter_rows())
     with _as_invalid():
+        hidden = _hidden_rows(formulas)
         for number, row in enumerate(formulas.iter_rows()):
             # A sheet without formulas is parsed only once.
-            has_formula = any(cell.data_type == "f" for cell in row)
-            results = next(cells for at, cells in calculated if at == number) if has_formula else row
-            yield [*map(_text_of, row, results)]
+            written = [str(cell.value) for cell in row if cell.data_type == "f"]
+            results = next(cells for at, cells in calculated if at == number) if written else row
+            doubt = ""
+            if number + 1 in hidden:
+                doubt = "this row is hidden, or filtered out: show it if it is meant to run, or else delete it"
+            elif any(map(_SUM_OF_ROWS.match, written)):
+                doubt = "this row adds up other rows, so it may be no request: remove it, or paste its values"
+            yield WorkbookRow([*map(_text_of, row, results)], doubt)
+
+
+def _hidden_rows(sheet: Any) -> set[int]:  # noqa: ANN401 - as above
+    """The numbers of a sheet's hidden rows. A read-only sheet drops that attribute, so this reads its XML."""
+    hidden: set[int] = set()
+    number = 0
+    with sheet._get_source() as source:  # noqa: SLF001
+        for attributes in _ROW.findall(source.read()):
+            given = _ROW_NUMBER.search(attributes)
+            number = int(given[1]) if given else number + 1
+            if _HIDDEN.search(attributes):
+                hidden.add(number)
+    return hidden
 
 
 def _text_of(cell: Any, result: Any) -> str:  # noqa: ANN401 - as above

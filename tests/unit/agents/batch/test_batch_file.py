@@ -44,13 +44,15 @@ def bad_fields(file: BatchFile) -> list[tuple[int, str]]:
     return [(bad.number, bad.field) for bad in file.bad]
 
 
-def workbook(*sheets: list[list[Any]], number_format: str = "General") -> bytes:
+def workbook(*sheets: list[list[Any]], number_format: str = "General", hidden: int = 0) -> bytes:
     book = Workbook()
     for rows in sheets:
         sheet = book.create_sheet()
         for row in rows:
             sheet.append(row)
         sheet["A2"].number_format = number_format
+        if hidden:
+            sheet.row_dimensions[hidden].hidden = True
     book.save(content := io.BytesIO())
     return content.getvalue()
 
@@ -296,3 +298,23 @@ def test_a_workbook_that_unpacks_past_the_limit_is_refused() -> None:
 
     with pytest.raises(BatchInvalid, match="it unpacks to"):
         read(content.getvalue())
+
+
+@pytest.mark.parametrize(
+    ("cell", "hidden", "problem"),
+    [(3, 4, "hidden"), ("=SUM(B2:B3)", 0, "adds up other rows"), ("=SUBTOTAL(109,[n])", 0, "adds up other rows")],
+)
+def test_a_row_that_may_not_be_meant_to_run_stops_its_workbook(cell: object, hidden: int, problem: str) -> None:
+    rows = [["text", "n"], ["a lamp", 1], ["a desk", 2], ["so far", cell], ["a chair", 4]]
+
+    with pytest.raises(BatchInvalid, match=problem) as raised:
+        read(workbook(rows, hidden=hidden))
+
+    assert "4" in str(raised.value)
+
+
+@pytest.mark.parametrize(("cell", "hidden"), [(3, 1), (3, 4), ("=SUM(C3:E3)", 0), ("=SUM(B$2:B3)", 0)])
+def test_a_hidden_title_or_blank_row_and_a_rows_own_sum_stop_nothing(cell: object, hidden: int) -> None:
+    rows: list[list[Any]] = [["Orders"], ["text", "n"], ["a lamp", cell], [], ["a desk", 2]]
+
+    assert [each.text for each in read(workbook(rows, hidden=hidden)).lines] == ["a lamp", "a desk"]
