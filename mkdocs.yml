@@ -102,6 +102,7 @@ nav:
       - docs/reference/install.md
       - docs/reference/runs.md
       - docs/reference/databases.md
+      - docs/reference/requests.md
       - docs/reference/repeats.md
       - docs/reference/tools.md
       - docs/reference/tool-kits.md

@@ -50,9 +50,9 @@ def commit_transaction() -> str:
     transaction = _transaction()
     # This raises if the run acts for another principal than the saga's, who must not commit it.
     transaction.apply_options()
-    transaction.call_log.requested_outcome.request_commit()
+    transaction.run_state.requested_outcome.request_commit()
     _save(transaction)
-    if not transaction.call_log.records:
+    if not transaction.calls.records:
         return "Nothing is open. What was rolled back earlier stays undone: do it again if the user wants it."
     return "It commits when you have answered."
 
@@ -61,9 +61,9 @@ def commit_transaction() -> str:
 def abort_transaction(reason: str) -> str:
     """Undo everything that is not final yet, also from earlier messages."""
     transaction = _transaction()
-    transaction.call_log.requested_outcome.abort(masked(reason) or "the agent aborted it")
+    transaction.run_state.requested_outcome.abort(masked(reason) or "the agent aborted it")
     _save(transaction)
-    if not transaction.call_log.effects():
+    if not transaction.calls.effects():
         return "Nothing is open. What was committed earlier stays in effect. Call no more tools."
     return "It is undone when you have answered. Call no more tools."
 

@@ -86,9 +86,6 @@ _INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 _RUN_KEY_PREFIXES = ("__pregel", "checkpoint_")
 """The prefixes of the ``configurable`` keys that tie a graph to a run and its checkpoints."""
 
-_MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
-"""Whether a run's config is merged into that of its graph, and does not replace it, as from LangGraph 1.2.4."""
-
 _VALIDATES_RESUME_VALUES = hasattr(errors, "is_invalid_resume")
 """Whether an interrupt has a schema, and stays pending after an invalid resume value (LangGraph 1.2.15 and later)."""
 
@@ -371,21 +368,6 @@ def skip_resume_values(used: int) -> int:
         # This index has a resume value, so ``interrupt()`` returns at once and only advances the counter.
         interrupt(None)
     return kept
-
-
-def with_inherited(graph: AnyGraph, config: RunnableConfig) -> RunnableConfig:
-    """A run's config, to which we can add keys and handlers without hiding those of the graph or of its parent.
-
-    Before 1.2.4, LangGraph replaces the inherited ``configurable``, ``metadata`` and ``callbacks`` with a run's own.
-    """
-    if _MERGES_CONFIGS:
-        return config
-    effective = ensure_config(graph.config, config)
-    return config | {
-        "configurable": effective.get("configurable", {}),
-        "metadata": effective.get("metadata", {}),
-        "callbacks": effective.get("callbacks"),
-    }
 
 
 def as_output(graph: AnyGraph, values: object) -> object:

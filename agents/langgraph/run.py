@@ -228,7 +228,7 @@ class WrappedGraphRun:
         if thread is None or self._taint_store is None:
             return
         try:
-            await check_release(thread, thread.config, transaction.call_log, transaction.graph_tools, caller)
+            await check_release(thread, thread.config, transaction.run_state, transaction.graph_tools, caller)
         except IncompatibleRelease:
             # Like a run that has lost its worker, this one leaves the saga to another, on a later release.
             served.abandon()
@@ -237,19 +237,19 @@ class WrappedGraphRun:
         transaction.check_open()
 
     async def _take_over(self, caller: WaitingCaller) -> None:
-        """Take responsibility for the calls that the call log has from an earlier run."""
+        """Take responsibility for the calls that the table has from an earlier run."""
         transaction = self.transaction
-        call_log = transaction.call_log
-        if self._root.name in call_log.paused:
-            call_log.paused.remove(self._root.name)
+        run_state = transaction.run_state
+        if self._root.name in run_state.graphs.paused:
+            run_state.graphs.paused.remove(self._root.name)
             self._resumes_pause = True
-        elif transaction.needs_saga and not call_log.finishes:
-            # The call log has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
-            # those calls again. If the run ``finishes`` a stopped saga, its saga ref leads a later run to those calls.
+        elif transaction.needs_saga:
+            # The table has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
+            # those calls again.
             await self._sync_state(caller)
 
     async def _sync_state(self, caller: WaitingCaller) -> None:
-        """Store the call log in the saga, which has not begun if all results so far come from an earlier one."""
+        """Store the run's state in the saga, which has not begun if all results so far come from an earlier one."""
         if self._is_repeat:
             return
         # Parallel writes must not send client state to a saga that is still being started.
@@ -303,7 +303,7 @@ class WrappedGraphRun:
         # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
         was_used = self.tracker.has_begun and not is_pause(error)
         has_failed = (
-            bool(error or self.transaction.state.failure) or self.transaction.call_log.requested_outcome.is_rollback
+            bool(error or self.transaction.state.failure) or self.transaction.run_state.requested_outcome.is_rollback
         )
         await self._resolver.claim.release(
             caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
@@ -324,7 +324,7 @@ class WrappedGraphRun:
         transaction.active_runs.discard(self)
         if self._has_paused:
             # A parallel task may have failed since ``save``, so evaluate the run's outcome again.
-            transaction.call_log.paused.remove(self._root.name)
+            transaction.run_state.graphs.paused.remove(self._root.name)
 
         if self._was_rejected(error):
             if self._resolver:
@@ -367,7 +367,7 @@ class WrappedGraphRun:
         return isinstance(error, Exception) and is_failure(error) and not is_own_failure
 
     async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        """Record in the call log whether the graph paused, failed or returned."""
+        """Record whether the graph paused, failed or returned."""
         root = self._root
         has_stopped_at_interrupt = error is None and root.stopped
         # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
@@ -380,7 +380,6 @@ class WrappedGraphRun:
         if is_failure(error):
             if self.owns:
                 # The error is the rollback's cause anyway, and after a pivot the run may be resumed.
-                self.transaction.call_log.stopped_by_error(root.name, root.step)
                 self.tracker.run_failed(error)
             else:
                 # The block around the run may handle the error, and try the run again.
@@ -405,7 +404,7 @@ class WrappedGraphRun:
         """Judge a paused run like one that has reached its end."""
         pauses = self.tracker.pauses
         for task in pauses.tasks:
-            self.transaction.call_log.unfinished.stop_waiting_for(task.position)
+            self.transaction.run_state.unfinished.stop_waiting_for(task.position)
         if self._resolver and self._resolver.updater:
             self._resolver.updater.turn_end = TurnEnd(pauses.positions, self.tracker.last_call_ids())
         await self._reach_end(caller)
@@ -423,7 +422,7 @@ class WrappedGraphRun:
         await self._begin_saga_if_needed(caller)
         self._has_paused = True
         self.transaction.active_runs.discard(self)
-        self.transaction.call_log.paused.append(self._root.name)
+        self.transaction.run_state.graphs.paused.append(self._root.name)
 
     async def _record_breakpoints(self, caller: WaitingCaller) -> None:
         """Record the nodes before which subgraphs have stopped at a breakpoint, so that the commit waits for them.
@@ -439,7 +438,7 @@ class WrappedGraphRun:
                 continue
             for node in awaited_nodes(saved):
                 task = (*subgraph.parent, PositionSegment(str(subgraph.number), 0, node))
-                self.transaction.call_log.unfinished.task_paused(task, f"{subgraph.path}/{node}")
+                self.transaction.run_state.unfinished.task_paused(task, f"{subgraph.path}/{node}")
 
     async def _reach_end(self, caller: WaitingCaller) -> None:
         """Account for a graph that has returned."""

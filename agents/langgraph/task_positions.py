@@ -1,4 +1,4 @@
-"""Locates a task within its run, so that the call log recognizes the task when LangGraph runs it again.
+"""Locates a task within its run, so that the table of calls recognizes the task when LangGraph runs it again.
 
 A position has one ``PositionSegment`` for each graph, from the outermost to the task's own. The node ``pay`` in
 superstep 1 of the first subgraph that the node ``checkout`` runs in superstep 3 is at::
@@ -19,13 +19,6 @@ CALLED = "task"
 HANDLER = "!"
 """Begins the path of a node's error handler, which runs after that node within the same superstep."""
 
-SERIES_LENGTH = 1_000_000
-"""How many numbers a series of children has.
-
-Children that run after a failure are numbered from another multiple of this, so that LangGraph does not give them the
-stored results of earlier children. ``tracking/child_tasks.py`` has an example.
-"""
-
 ChildKind = Literal["task", "graph"]
 
 
@@ -34,31 +27,6 @@ class ChildTaskId(NamedTuple):
 
     kind: ChildKind
     number: int
-
-    @property
-    def series(self) -> int:
-        """The series of the child's number; 0 unless its parent was retried, or has repeated a failed child."""
-        return self.number // SERIES_LENGTH
-
-    @property
-    def offset(self) -> int:
-        """How many children of its kind the same attempt of its parent has run before it."""
-        return self.number % SERIES_LENGTH
-
-
-class ChildTaskFingerprint(NamedTuple):
-    """What a parent task has asked of a child.
-
-    Attributes:
-        name: The name of the ``@task`` or subgraph.
-        input: The digest of its input; empty if the child has paused, and so has no stored result.
-        after: A checksum of the parent's children that had failed by then. A resumed parent with the same checksum has
-            taken the same path.
-    """
-
-    name: str
-    input: str
-    after: int = 0
 
 
 class PositionSegment(NamedTuple):
@@ -90,17 +58,13 @@ class PositionSegment(NamedTuple):
             return ChildTaskId("task", int(self.path.rpartition("[")[2].removesuffix("]")))
         return ChildTaskId("graph", int(self.graph)) if self.graph.isdigit() else None
 
-    def shares_superstep(self, other: "PositionSegment") -> bool:
-        """Whether two tasks belong to the same superstep of the same graph."""
-        return self.graph == other.graph and self.step == other.step
-
     def handles(self, other: "PositionSegment") -> bool:
         """Whether this task is the error handler of another one.
 
         The handler of ``pay[]`` has the path ``!pay[]``. For a task that a ``Send`` has started, LangGraph tells the
         handler only the index, so the handler of ``pay[2]`` has the path ``![2]``.
         """
-        if not (self.path.startswith(HANDLER) and self.shares_superstep(other)):
+        if not (self.path.startswith(HANDLER) and (self.graph, self.step) == (other.graph, other.step)):
             return False
         handled = self.path.removeprefix(HANDLER)
         is_only_index = handled.startswith("[")
@@ -145,6 +109,12 @@ def node_of(position: TaskPosition) -> TaskPosition:
     return position
 
 
+def graph_of(position: TaskPosition) -> str:
+    """A name for the run of the graph to which a task belongs; empty for a block."""
+    node = node_of(position)
+    return "/".join([*(":".join(map(str, segment)) for segment in node[:-1]), *(last.graph for last in node[-1:])])
+
+
 def without_numbers(position: TaskPosition) -> list[str]:
     """A position without its supersteps and the numbers of its children.
 
@@ -161,26 +131,14 @@ def first_difference(one: TaskPosition, other: TaskPosition) -> tuple[PositionSe
     return None
 
 
-def common_parent(one: TaskPosition, other: TaskPosition) -> TaskPosition:
-    """The innermost task that contains both positions; empty if there is none."""
-    while not is_below(other, one):
-        one = one[:-1]
-    return one
-
-
 def are_parallel(one: TaskPosition, other: TaskPosition) -> bool:
-    """Whether two tasks, or the tasks around them, may run at once: they are different tasks of one superstep."""
+    """Whether two tasks, or the tasks around them, may run at once: in one superstep, or as children of one task."""
     apart = first_difference(one, other)
     if apart is None:
         return False
     own, theirs = apart
-    if not own.shares_superstep(theirs):
-        return False
-    if own.graph == CALLED and own.child and theirs.child:
-        # A ``@task`` of another series runs after a failure, in place of the earlier one.
-        return own.child.series == theirs.child.series
     # An error handler runs after its node, although within the same superstep.
-    return not (own.handles(theirs) or theirs.handles(own))
+    return own.graph != theirs.graph or (own.step == theirs.step and not (own.handles(theirs) or theirs.handles(own)))
 
 
 def is_replaced(made_at: TaskPosition, *, by: TaskPosition) -> bool:
@@ -201,7 +159,7 @@ def is_replaced(made_at: TaskPosition, *, by: TaskPosition) -> bool:
     return not below or below[0].graph.startswith(DETACHED)
 
 
-def is_from_step(made_at: TaskPosition, *, parent: TaskPosition, graph: str, step: int) -> bool:
+def is_from_step(made_at: TaskPosition, parent: TaskPosition, graph: str, step: int) -> bool:
     """Whether a task belongs to this superstep of a graph, or to a later one."""
     return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step
 

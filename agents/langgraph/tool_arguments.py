@@ -4,7 +4,7 @@ LangChain passes a tool both the arguments that were chosen, by a model or by co
 
     def book(hotel: str, cart: Annotated[dict, InjectedState("cart")])
 
-The saga records ``hotel``, for the undo, and the call log recognizes a repeat by it. Of ``cart`` the call log keeps a
+The saga records ``hotel``, for the undo, and the table of calls knows a repeat by it. Of ``cart`` the table keeps a
 digest, so that a call with the same hotel and another cart does not silently get the earlier call's result. A plain
 ``InjectedToolArg``, such as the passenger for whom code calls the tool, tells two calls apart as ``hotel`` does.
 """

@@ -33,7 +33,6 @@ from countermand.agents.langgraph.internals import (
     check_supported,
     configured,
     is_result,
-    with_inherited,
 )
 from countermand.agents.langgraph.options import TransactionOptions, nest
 from countermand.agents.langgraph.run import WrappedGraphRun
@@ -304,7 +303,6 @@ class _SagaStream:
         Such a graph joins the saga of the outer one. If that is not wrapped, no declared tool can run.
         """
         outer = self._outer_scope()
-        self._config = with_inherited(self._graph, self._config)
         options = self._wrapping.options
 
         is_within_graph = bool(task_ids(self._config))
@@ -497,16 +495,17 @@ class EffectFreeNodeCache(BaseCache[object]):
     def __init__(self, cache: BaseCache[object], transaction: Transaction) -> None:
         super().__init__(serde=cache.serde)
         self._cache = cache
-        self._call_log = transaction.call_log
+        self._calls = transaction.calls
+        self._unfinished = transaction.run_state.unfinished
         self._reads = transaction.reads
 
     @override
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
-        return {} if self._call_log.unfinished.waiting else self._cache.get(keys)
+        return {} if self._unfinished.waiting else self._cache.get(keys)
 
     @override
     async def aget(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
-        return {} if self._call_log.unfinished.waiting else await self._cache.aget(keys)
+        return {} if self._unfinished.waiting else await self._cache.aget(keys)
 
     @override
     def set(self, pairs: _Pairs) -> None:
@@ -532,7 +531,7 @@ class EffectFreeNodeCache(BaseCache[object]):
 
     def _made_steps(self, namespace: Namespace) -> bool:
         """Whether the node whose result belongs in a namespace of the cache has made a call in this run."""
-        paths = [segment.path for record in self._call_log.records for segment in record.position]
+        paths = [segment.path for record in self._calls.records for segment in record.position]
         match namespace:
             case (_, _, node):
                 return any(path.startswith(f"{node}[") for path in paths)

@@ -22,7 +22,6 @@ from countermand._env_file import load_env_file
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.langgraph.approvals import ApprovalForm
-from countermand.agents.langgraph.deduplication.across_sagas import latest_report, report_of_run
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import (
@@ -55,7 +54,7 @@ from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.pipeline.inner_calls import outer_attempt, outer_call
-from countermand.saga.recovery.saga_reader import SagaNotFound
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
 from countermand.tools.adapters.call_context import recorded_name_of
@@ -732,7 +731,7 @@ class Countermand:
         client = await self.client()
         with unreachable_means("Try again"):
             await _check_may_read(client, saga_id, scope)
-            return await report_of_run(client, saga_id)
+            return (await read_saga(client, saga_id)).as_report()
 
     async def _report_of_thread(
         self, thread: GraphThread | None, scope: Scope | UnsetScope, caller: WaitingCaller
@@ -740,7 +739,6 @@ class Countermand:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
-        # A run that finishes an earlier saga after its pivot returns that saga's report.
         saga_id = origin and (origin.saga_ref.finishes or origin.saga_ref.saga)
         if not saga_id:
             return None
@@ -748,7 +746,7 @@ class Countermand:
         try:
             with unreachable_means("Try again"):
                 await _check_may_read(client, saga_id, scope)
-                return await latest_report(client, saga_id)
+                return (await read_saga(client, saga_id)).as_report()
         except SagaNotFound:
             # A run has its id from the start, but its saga begins only with the first effect.
             return None

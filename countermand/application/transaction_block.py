@@ -75,14 +75,14 @@ class TransactionBlock:
     @property
     def refusals(self) -> list[str]:
         """One message for each refused call, even if the saga could commit without that call."""
-        return self._transaction.call_log.refusals()
+        return self._transaction.calls.refusals()
 
     @property
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
         if self._transaction.is_finished:
             return self._finished.paused
-        return bool(self._transaction.call_log.paused)
+        return bool(self._transaction.run_state.graphs.paused)
 
     @property
     def open_until(self) -> datetime | None:

@@ -26,6 +26,7 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.client.admission import AdmissionPermit
 from countermand.saga.client.engine import ClientEngine
+from countermand.saga.client.resuming import reopen_for_run
 from countermand.saga.client.workflow_handle import SagaWorkflowHandle
 from countermand.saga.history.restore_markers import STOPPED, was_held
 from countermand.saga.history.runs import APPLICATION_SAGA
@@ -47,7 +48,7 @@ from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.recovery.following import settled_or_watching
 from countermand.saga.recovery.revoking import revocation
-from countermand.saga.recovery.send import after_first_round, report_finished
+from countermand.saga.recovery.send import after_first_round
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.messages import (
@@ -117,6 +118,7 @@ class SagaClient:
         start: The input with which the workflow starts, if the next request starts it.
         started: Whether the workflow may exist. It is set before the first request, whose outcome may stay unknown.
         ended: How the saga has ended, once this process knows.
+        was_reopened: Whether this client has continued the saga after its end.
         is_taken_over: Whether the saga has rejected a request, because another run holds its lease.
         unattended_since: Since when (``time.monotonic``) the run's stream has waited for its reader. If the reader
             never comes back, we let the lease run out.
@@ -127,6 +129,7 @@ class SagaClient:
         self.start = start
         self.started = False
         self.ended: TransactionResult | None = None
+        self.was_reopened = False
         self.is_taken_over = False
         self.unattended_since: float | None = None
         self._engine = engine
@@ -256,17 +259,21 @@ class SagaClient:
         finally:
             result.cancel()
 
-    async def finish_by(self, saga_id: str) -> None:
-        """Commit this saga, which has stopped after its pivot, because the saga ``saga_id`` has completed its run.
+    async def reopen(self) -> None:
+        """Let a saga take calls again if its run was kept, or has stopped after its pivot, and it is still intact."""
 
-        This saga's own workflow has ended. Its next segment, which waits for an operator, takes the update.
-        """
-        client = await self._engine.client()
-        await self._request(lambda _: report_finished(client, self.id, saga_id))
+        async def send(workflow: SagaWorkflowHandle) -> None:
+            await workflow.handle.result()
+            await reopen_for_run(await self._engine.client(), self.id)
 
-    async def result(self, identity: str) -> SagaReply:
-        """The recorded result of a call."""
-        return await self._request(lambda workflow: workflow.handle.query(ApplicationSaga.result, identity))
+        await self._request(send)
+        self.was_reopened = True
+
+    async def result(self, identity: str, run_id: str | None = None) -> SagaReply | None:
+        """The result of a call, by default from the newest run of the saga's workflow; None if its history is gone."""
+        handle = (await self._engine.client()).get_workflow_handle(self.id, run_id=run_id)
+        reply = await self._request(lambda _: if_found(handle.query(ApplicationSaga.result, identity)))
+        return await self.result(identity, reply.result_in) if reply and reply.result_in else reply
 
     async def is_pending(self, approval_id: str) -> bool:
         """Wait for one polling interval, and return whether the approval is still undecided."""

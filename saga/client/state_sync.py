@@ -1,6 +1,6 @@
 """Keeps the saga's copy of the client state up to date, without a round trip of its own.
 
-The saga stores the call log as client state, a dict of JSON values, for the process that resumes the run. Each call or
+The saga stores a run's calls as client state, a dict of JSON values, for the process that resumes the run. Each call or
 pause request carries the values that changed. Parallel requests may arrive in any order, or not at all. So a change is
 sent again with each of them, until a request that carried it has succeeded::
 
@@ -26,7 +26,7 @@ class _UnacknowledgedChange(NamedTuple):
 
 
 class ClientStateSync:
-    """Detects changes to the client state, and resends them until acknowledged. The call log's lock protects it."""
+    """Detects changes to the client state, and resends them until acknowledged. Its owner's lock protects it."""
 
     def __init__(self) -> None:
         # The saga compares the numbers of one writer only, since a process that resumes the run counts from 1 again.

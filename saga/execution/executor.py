@@ -31,7 +31,7 @@ from countermand.saga.execution.undo import residuals_of, undo_step
 from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import STARTED_BY, StepId, execution_of
+from countermand.saga.model.ids import STARTED_BY, StepId
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import (
     LASTING,
@@ -46,7 +46,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import why_not_served
 from countermand.saga.model.types import ANONYMOUS, CallOutcome, JsonObject, Principal, SagaOptions, StepContext
-from countermand.saga.model.workflow_helpers import uninterrupted
+from countermand.saga.model.workflow_helpers import next_segment, uninterrupted
 
 
 class SagaExecutor:
@@ -132,7 +132,7 @@ class SagaExecutor:
         self._replacements = replacements
 
     def record_kept_part(self) -> None:
-        """Record that the saga continues a run whose earlier calls another saga has kept.
+        """Record that the saga continues a run whose earlier calls are in another saga, as release 0.6 did.
 
         If this saga fails too, it then ends as ``kept``, even if none of its own calls has finished.
         A rollback can't reach the other saga's calls, and so ends as ``partly_compensated``.
@@ -173,8 +173,7 @@ class SagaExecutor:
         if action:
             # The action's name is a lock too, so that two sagas can't both find that it has not been done yet.
             locks += (action,)
-        # The original run's id is the same after a reset, and new if the workflow's id is used again. So is the key.
-        execution = execution_of(workflow.info().original_execution_run_id)
+        execution = next_segment().saga.execution
         call = StepContext(
             saga_id=self.id,
             step_no=no,

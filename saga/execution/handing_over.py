@@ -18,9 +18,10 @@ from countermand.saga.history.load import current_report, read_ledger
 from countermand.saga.history.segments import locate
 from countermand.saga.ledger.handover import Handover
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
-from countermand.saga.model.ids import SETTLE_TYPE, SagaName, SegmentId, execution_of
+from countermand.saga.model.ids import SETTLE_TYPE
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import FrozenModel
+from countermand.saga.model.workflow_helpers import next_segment
 
 FIND_LATER_SEGMENTS = "countermand.find_later_segments"
 
@@ -48,11 +49,13 @@ async def hand_over(ledger: SagaLedger) -> SagaReport | None:
         started=ledger.started,
         options=ledger.options,
     )
-    later = LaterSegments()
+    later = LaterSegments(next_no=next_segment().no)
     while later.report is None:
-        kind, workflow_id = SETTLE_TYPE, str(SegmentId(_own_name(), later.next_no))
+        kind = SETTLE_TYPE
+        workflow_id = str(next_segment()._replace(no=later.next_no))
         if not workflow.patched("segments"):
-            kind, workflow_id = "ResidualsWorkflow", f"residuals/{ledger.saga_id}"
+            kind = "ResidualsWorkflow"
+            workflow_id = f"residuals/{ledger.saga_id}"
         with suppress(WorkflowAlreadyStartedError):
             await workflow.start_child_workflow(
                 kind,
@@ -71,16 +74,11 @@ async def later_segments() -> LaterSegments:
     # Retried without a limit: the saga can neither be undone nor end without the answer.
     return await workflow.execute_activity(
         find_later_segments,
-        args=_own_name(),
+        args=next_segment().saga,
         summary="has a later segment taken over?",
         start_to_close_timeout=timedelta(minutes=5),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
     )
-
-
-def _own_name() -> SagaName:
-    info = workflow.info()
-    return SagaName(info.workflow_id, execution_of(info.original_execution_run_id))
 
 
 @activity.defn(name=FIND_LATER_SEGMENTS)

@@ -8,7 +8,7 @@ from temporalio import activity
 from temporalio.client import Client
 
 from countermand.saga.history.load import load
-from countermand.saga.history.runs import describe_workflow, read_execution
+from countermand.saga.history.runs import describe_workflow, read_start
 from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.activity_inputs import UndoInput, UndoOutput, UndoRecheck
@@ -23,11 +23,11 @@ from countermand.saga.model.types import StepContext
 async def is_reset_run(call: StepContext) -> bool:
     """Whether a reset has created the run of the running activity."""
     info = activity.info()
-    workflow_id = str(info.workflow_id)
     run_id = str(info.workflow_run_id)
-    if workflow_id.startswith(SETTLE):
-        return await read_execution(activity.client(), workflow_id, run_id) != execution_of(run_id)
-    return workflow_id == call.saga_id and execution_of(run_id) != call.execution
+    writes_ledger = info.workflow_id == call.saga_id or str(info.workflow_id).startswith(SETTLE)
+    if not writes_ledger or execution_of(run_id) == call.execution:
+        return False
+    return (await read_start(activity.client(), str(info.workflow_id), run_id)).original_execution_run_id != run_id
 
 
 async def undone_before_reset(step: UndoInput) -> UndoOutput | None:

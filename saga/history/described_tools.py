@@ -3,7 +3,7 @@
 from pydantic import AliasPath, BaseModel, Field
 from temporalio.client import Client
 
-from countermand.saga.history.extract import decode
+from countermand.saga.history.extract import decode, resumed_by
 from countermand.saga.history.runs import APPLICATION_WORKFLOWS, describe_workflow
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
@@ -26,6 +26,8 @@ async def tools_for(client: Client, saga_id: str, run_id: str | None = None) -> 
     # Each call of an application arrived as an update, with a description of its tool.
     described: dict[str, ToolSpec] = {}
     async for event in client.get_workflow_handle(saga_id, run_id=saga.run_id).fetch_history_events():
+        if stopped := await resumed_by(event, client.data_converter):
+            described = {name: tool.as_tool() for name, tool in stopped.tools.items()}
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         if update.name != "countermand.call":
             continue

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
+from pydantic import BaseModel
 from temporalio.api.common.v1 import Payloads
 from temporalio.api.enums.v1 import EventType, TimeoutType
 from temporalio.api.failure.v1 import Failure
@@ -14,7 +15,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 from temporalio.exceptions import FailureError
 
-from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.history.runs import APPLICATION_SAGA, ClosedSaga
 from countermand.saga.ledger.decisions import ResidualDecisionResult
 from countermand.saga.ledger.events import (
     CallEnded,
@@ -34,6 +35,7 @@ from countermand.saga.ledger.events import (
     UndoUnanswered,
 )
 from countermand.saga.ledger.fold import fold
+from countermand.saga.ledger.handover import StoppedSaga
 from countermand.saga.ledger.saga import RecordedSaga
 from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.activity_inputs import (
@@ -50,6 +52,7 @@ from countermand.saga.model.activity_inputs import (
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.earlier_releases import tool_of
+from countermand.saga.model.ids import SegmentId
 from countermand.saga.model.pending import COMPLETE, ValidatedCompletion, step_of
 from countermand.saga.model.sizes import truncated
 
@@ -100,6 +103,9 @@ class _HistoryReader:
         """Add what the next event of the history says, if anything."""
         self._now = event.event_time.ToDatetime(UTC)
         match event.event_type:
+            case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED:
+                if stopped := await resumed_by(event, self._converter):
+                    self._reopen([step for step in stopped.steps if step.no not in stopped.repeated])
             case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
                 await self._read_scheduled(event)
             case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_ACCEPTED:
@@ -195,9 +201,25 @@ class _HistoryReader:
     async def _read_signal(self, event: HistoryEvent) -> None:
         signal = event.workflow_execution_signaled_event_attributes
         if signal.signal_name == REOPEN:
-            steps = await decode(self._converter, signal.input, list[RecordedStep])
-            self._names |= {step.no: step.name for step in steps}
-            self._events.append(Reopened(self._now, tuple(steps)))
+            self._reopen(await decode(self._converter, signal.input, list[RecordedStep]))
+
+    def _reopen(self, steps: list[RecordedStep]) -> None:
+        self._names |= {step.no: step.name for step in steps}
+        self._events.append(Reopened(self._now, tuple(steps)))
+
+
+class _Resuming(BaseModel):
+    """A part of an ``ApplicationSagaInput``, whose class belongs to a higher layer."""
+
+    resumes: StoppedSaga
+
+
+async def resumed_by(event: HistoryEvent, converter: DataConverter) -> StoppedSaga | None:
+    """The saga that a run takes over, if this event is the start of such a run."""
+    start = event.workflow_execution_started_event_attributes
+    if start.workflow_type.name == APPLICATION_SAGA and SegmentId.parse(start.parent_workflow_execution.workflow_id):
+        return (await decode(converter, start.input, _Resuming)).resumes
+    return None
 
 
 def scheduled_event_id(event: HistoryEvent) -> int:

@@ -3,6 +3,7 @@
 Once Temporal has deleted the history of the saga's own workflow, its record stands in for that.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, timedelta
@@ -29,6 +30,7 @@ from countermand.saga.history.segments import (
     locate,
     own_runs,
     published_state,
+    since_last_resume,
 )
 from countermand.saga.history.temporal_queries import if_found, owner_in
 from countermand.saga.ledger.decisions import ResidualsReport
@@ -49,6 +51,8 @@ STATUS = "countermand.status"
 
 RESIDUALS_REPORT = "countermand.report"
 """The query for the report of a later segment."""
+
+_Runs = list[WorkflowExecutionDescription]
 
 _ONLY_IF_NOT_CUT_OFF = QueryRejectCondition.NOT_COMPLETED_CLEANLY
 
@@ -116,7 +120,7 @@ async def _read_own(
     client: Client, saga: RecordedSaga, segments: Segments, own: WorkflowExecutionDescription
 ) -> RecordedSaga:
     """Fold segment 0."""
-    runs = [fold(saga, events) for events in await own_events(client, segments)] or [saga]
+    runs = [fold(saga, events) for events in await own_events(client, segments, since_last_resume)] or [saga]
     steps = merge_runs(run.steps for run in runs) if len(runs) > 1 else runs[0].steps
     saga = replace(
         runs[-1],
@@ -129,8 +133,8 @@ async def _read_own(
     return apply(saga, Closed(saga.updated or own.start_time, state)) if has_ended else saga
 
 
-async def own_events(client: Client, segments: Segments) -> list[list[Event]]:
-    """The events of each run of a saga's own workflow. The run that counts is the last."""
+async def own_events(client: Client, segments: Segments, choose: Callable[[_Runs], _Runs] = list) -> list[list[Event]]:
+    """The events of each run of a saga's own workflow, or of the chosen ones. The run that counts is the last."""
     own = segments.own
     last = own and await _history_of(client, own)
     if own is None or last is None:
@@ -139,8 +143,8 @@ async def own_events(client: Client, segments: Segments) -> list[list[Event]]:
     if execution_of(own.run_id) != segments.name.execution:
         # Temporal's list lags. But a history names the runs from whose resets it descends.
         bases = [event.workflow_task_failed_event_attributes.base_run_id for event in last.events]
-        others = [run for run in await own_runs(client, segments.name, *bases) if run.run_id != own.run_id]
-        histories = [await _history_of(client, run) for run in others]
+        runs = choose(await own_runs(client, segments.name, own.run_id, *bases))
+        histories = [await _history_of(client, run) for run in runs if run.run_id != own.run_id]
     return [await events_in(history.events, client.data_converter) for history in (*histories, last) if history]
 
 

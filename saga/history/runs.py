@@ -11,13 +11,13 @@ from datetime import UTC, datetime
 from operator import not_
 
 from pydantic import Field
-from temporalio.api.history.v1 import HistoryEvent
+from temporalio.api.history.v1 import WorkflowExecutionStartedEventAttributes
 from temporalio.client import Client, Interceptor, WorkflowExecutionDescription
 from temporalio.exceptions import TemporalError
 
 from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, read_start_input
 from countermand.saga.ledger.steps import RecordedStep
-from countermand.saga.model.ids import OPTIONS, SAGA_RUN, execution_of
+from countermand.saga.model.ids import OPTIONS, SAGA_RUN, execution_of, first_later_segment
 from countermand.saga.model.reports import LASTING, ReplacedCall, Residual, RollbackCause, SagaState
 from countermand.saga.model.types import (
     FrozenModel,
@@ -39,20 +39,22 @@ _CLOSES_WITHIN = 3.0
 
 async def read_execution(client: Client, workflow_id: str, run_id: str | None = None) -> str | None:
     """The execution that a run belongs to, by default the newest run; None if there is no such run."""
-    first = await if_found(_first_event(client, workflow_id, run_id))
-    if first is None:
+    start = await if_found(read_start(client, workflow_id, run_id))
+    if start is None:
         return None
-    # A reset keeps the original run's id, so all runs of one saga have the same execution.
-    return execution_of(first.workflow_execution_started_event_attributes.original_execution_run_id)
+    parent_id = start.parent_workflow_execution.workflow_id
+    return first_later_segment(workflow_id, start.original_execution_run_id, parent_id).saga.execution
 
 
-async def _first_event(client: Client, workflow_id: str, run_id: str | None = None) -> HistoryEvent:
+async def read_start(
+    client: Client, workflow_id: str, run_id: str | None = None
+) -> WorkflowExecutionStartedEventAttributes:
+    """How a run has started, by default the newest run. Raises ``RPCError`` if there is no such run."""
     handle = client.get_workflow_handle(workflow_id, run_id=run_id)
-    first = await anext(handle.fetch_history_events(page_size=1))
-    is_retry = first.workflow_execution_started_event_attributes.attempt > 1
-    if run_id is None and is_retry and (committed := await _committed_attempt(await handle.describe())):
-        return await _first_event(client, workflow_id, committed)
-    return first
+    start = (await anext(handle.fetch_history_events(page_size=1))).workflow_execution_started_event_attributes
+    if run_id is None and start.attempt > 1 and (committed := await _committed_attempt(await handle.describe())):
+        return await read_start(client, workflow_id, committed)
+    return start
 
 
 async def _committed_attempt(run: WorkflowExecutionDescription) -> str | None:
@@ -192,7 +194,7 @@ async def read_closed(client: Client, saga_id: str, execution: str | None = None
 async def read_closed_since(client: Client, saga_id: str, execution: str, run_id: str) -> ClosedSaga | None:
     """The record of an execution, if it has closed since one of its runs began. Raises as ``read_closed``.
 
-    An operator may reset a saga that has closed. That record is older than the new run, and says nothing about it.
+    A saga that has closed may be reset or resumed. That record is older than the new run, and says nothing about it.
     """
     closed = await read_closed(client, saga_id, execution)
     is_first_run = execution_of(run_id) == execution
@@ -200,7 +202,8 @@ async def read_closed_since(client: Client, saga_id: str, execution: str, run_id
         return closed
     async for event in client.get_workflow_handle(saga_id, run_id=run_id).fetch_history_events():
         # A reset fails the workflow task at which the new run begins.
-        if event.workflow_task_failed_event_attributes.new_run_id == run_id:
+        was_reset_here = event.workflow_task_failed_event_attributes.new_run_id == run_id
+        if was_reset_here or event.workflow_execution_started_event_attributes.original_execution_run_id == run_id:
             return closed if event.event_time.ToDatetime(UTC) < closed.decided else None
     return None
 

@@ -9,6 +9,9 @@ remains to be done after that, a ``SettleSaga`` does as the next segment::
 
 Temporal starts an id only once, and a segment is started only when the one before it has closed. So a saga has one
 writer at a time.
+
+When a stopped run is resumed, a segment ends by starting the saga's own workflow again, as its child. That run begins
+with the whole saga, so the runs and segments before it no longer count.
 """
 
 import asyncio
@@ -27,7 +30,15 @@ from countermand.saga.history.release_0_6 import TYPES_OF_0_6, execution_in, seg
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_execution
 from countermand.saga.history.temporal_queries import SAGA_STATE, listed, quoted
 from countermand.saga.model.earlier_releases import queue_of_run
-from countermand.saga.model.ids import SETTLE, SETTLE_TYPE, SagaName, SegmentId, execution_of, saga_id_of
+from countermand.saga.model.ids import (
+    SETTLE,
+    SETTLE_TYPE,
+    SagaName,
+    SegmentId,
+    execution_of,
+    first_later_segment,
+    saga_id_of,
+)
 from countermand.saga.model.reports import LASTING, SagaState
 
 RUNNING = WorkflowExecutionStatus.RUNNING
@@ -137,11 +148,13 @@ async def locate(client: Client, name: str, execution: str | None = None, *, run
         record = await read_closed(client, str(saga), execution) or await read_closed(client, name, execution)
 
     # Segments expire after the run that they follow. So only without that run can the first ones be missing.
-    has_first_run = own is not None and execution_of(own.run_id) == execution
+    first_no = _first_later_no(own) if own else 1
+    has_first_run = own is not None and (execution_of(own.run_id) == execution or first_no > 1)
     numbers = [] if has_first_run else [segment.no for segment in await _listed_segments(client, f"{saga}/")]
+    names_in_0_6 = [name] if own and execution == current else [name, str(saga)]
     earlier, (later, next_id) = await asyncio.gather(
-        segments_of_0_6(client, saga, [name] if own and execution == current else [name, str(saga)]),
-        _later_segments(client, saga, numbers or [1]),
+        segments_of_0_6(client, saga, names_in_0_6 if first_no == 1 else []),
+        _later_segments(client, saga, numbers or [first_no]),
     )
     return Segments(
         name=saga,
@@ -177,7 +190,7 @@ async def name_of(client: Client, workflow_id: str) -> str:
 
 
 async def own_runs(client: Client, saga: SagaName, *known: str) -> list[WorkflowExecutionDescription]:
-    """The runs of a saga's own workflow, oldest first: each reset adds one. Temporal may not list the ``known`` yet."""
+    """The runs of a saga's own workflow, oldest first: each reset or resume adds one. The ``known`` may be unlisted."""
     to_describe = [*known, *(run.run_id for run in await listed(client, f"WorkflowId = {quoted(saga.saga_id)}"))]
     seen = {""}
     runs: list[WorkflowExecutionDescription] = []
@@ -191,13 +204,23 @@ async def own_runs(client: Client, saga: SagaName, *known: str) -> list[Workflow
     return sorted(runs, key=lambda run: run.close_time or datetime.max.replace(tzinfo=UTC))
 
 
+def since_last_resume(runs: list[WorkflowExecutionDescription]) -> list[WorkflowExecutionDescription]:
+    """Those runs of a saga's own workflow that count."""
+    newest = max(map(_first_later_no, runs), default=1)
+    return [run for run in runs if _first_later_no(run) == newest]
+
+
+def _first_later_no(own: WorkflowExecution) -> int:
+    return first_later_segment(own.id, own.run_id, own.parent_id).no
+
+
 async def _last_own_run(
     client: Client, saga: SagaName, newest: WorkflowExecutionDescription | None, run_id: str
 ) -> WorkflowExecutionDescription | None:
     """The last run of a saga's own workflow. A commit still counts if a reset run is cut off after it."""
     if newest is None or execution_of(newest.run_id) == saga.execution:
         return newest
-    runs = await own_runs(client, saga, newest.run_id, run_id)
+    runs = since_last_resume(await own_runs(client, saga, newest.run_id, run_id))
     if runs and runs[-1].status in CUT_OFF:
         runs += [run for run in runs if published_state(run) in LASTING]
     return runs[-1] if runs else None
@@ -205,7 +228,7 @@ async def _last_own_run(
 
 async def _execution_of(client: Client, run: WorkflowExecution) -> str | None:
     if run.raw_info.first_run_id == run.run_id:
-        return execution_of(run.run_id)
+        return first_later_segment(run.id, run.run_id, run.parent_id).saga.execution
     return await read_execution(client, run.id, run.run_id)
 
 

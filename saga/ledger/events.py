@@ -130,7 +130,10 @@ class HandedOver:
 
 @dataclass(frozen=True)
 class Reopened:
-    """A late result, a completion or a provider's listing has shown that these steps have effects after all."""
+    """A late result, a completion or a provider's listing has shown that these steps have effects after all.
+
+    So has a run that resumes the saga, and takes its steps over.
+    """
 
     at: datetime
     steps: tuple[RecordedStep, ...]

@@ -7,7 +7,8 @@ from pydantic import Field
 from countermand.saga.audit.entries import Actor
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import CauseKind, RollbackCause, SagaState
-from countermand.saga.model.types import ANONYMOUS, FrozenModel, Principal, SagaOptions, StoredModel
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.types import ANONYMOUS, FrozenModel, JsonObject, Principal, SagaOptions, StoredModel
 
 
 class RecoveryTrigger(StoredModel):
@@ -34,6 +35,33 @@ class RevocationTrigger(FrozenModel):
     job: RevocationJobRef | None = Field(default=None, exclude_if=lambda job: job is None)
 
 
+class StoppedSaga(FrozenModel):
+    """A saga whose run was kept, or has stopped after its pivot, as the workflow that continues the run gets it.
+
+    Attributes:
+        steps: All its steps, in order.
+        repeated: The numbers of the steps that have only got an earlier result, by ``once_per``.
+        tools: The descriptions of their tools, by name.
+        client_state: What its clients have stored.
+        results_in: By the identity of each call that is done, the run of its workflow that has the result.
+        is_paused: Whether its last client has left on purpose, so that the client state is complete.
+    """
+
+    steps: tuple[RecordedStep, ...]
+    repeated: tuple[int, ...]
+    tools: dict[str, ToolDescriptor]
+    client_state: JsonObject
+    results_in: dict[str, str]
+    is_paused: bool
+
+
+class HandBack(FrozenModel):
+    """Asks a segment to end by starting the saga's own workflow again, with this input and this memo."""
+
+    input: JsonObject
+    memo: JsonObject
+
+
 class Handover(FrozenModel):
     """The input of ``SettleSaga``.
 
@@ -45,6 +73,7 @@ class Handover(FrozenModel):
         why: Set if the segment has to begin the rollback. ``reason`` then goes to the audit log.
         principal: The saga's owner, if it has no step that names one.
         started: When the saga began, if that is known.
+        hand_back: Set if the segment only takes its number, so that no revocation can, and then hands the saga back.
     """
 
     saga_id: str
@@ -56,6 +85,7 @@ class Handover(FrozenModel):
     principal: Principal = ANONYMOUS
     started: datetime | None = None
     options: SagaOptions = SagaOptions()
+    hand_back: HandBack | None = Field(default=None, exclude_if=lambda request: request is None)
 
     @property
     def is_revoked(self) -> bool:

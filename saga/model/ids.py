@@ -179,6 +179,12 @@ class SegmentId(NamedTuple):
         return f"{SETTLE}{self.saga}/{self.no}"
 
 
+def first_later_segment(saga_id: str, original_run_id: str, parent_id: str | None) -> SegmentId:
+    """The segment that follows a run of a saga's own workflow. If the saga was resumed, a segment is its parent."""
+    parent = SegmentId.parse(parent_id or "")
+    return parent.next if parent else SegmentId(SagaName(saga_id, execution_of(original_run_id)), 1)
+
+
 def append_id(workflow_id: str, submission: int) -> str:
     """The id of the workflow that retries one of a workflow's appends to the audit log, counted from 1."""
     return f"{AUDIT}{workflow_id}#{submission}" if submission > 1 else f"{AUDIT}{workflow_id}"

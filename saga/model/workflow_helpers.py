@@ -10,6 +10,7 @@ from temporalio.exceptions import ActivityError, FailureError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.ids import SegmentId, first_later_segment
 from countermand.saga.model.masked_logs import masking_logger
 
 T = TypeVar("T")
@@ -99,3 +100,12 @@ async def signal_workflow(workflow_id: str, name: str, value: object, *, run_id:
     except FailureError:
         return False
     return True
+
+
+def next_segment() -> SegmentId:
+    """From a saga's own workflow, the segment that would follow it. This also names the saga's execution."""
+    info = workflow.info()
+    # The original run's id is the same after a reset, and new if the workflow's id is used again.
+    return first_later_segment(
+        info.workflow_id, info.original_execution_run_id, info.parent and info.parent.workflow_id
+    )

@@ -171,7 +171,6 @@ class PolicyGuard:
 
     def _tools_in_effect(self) -> set[str]:
         """The tools whose calls count for ``all_or_none``."""
-        # This saga may be finishing the run of an earlier saga that stopped after its pivot. That saga's calls count.
         in_effect = set(self.spending.inherited.tools)
         for group in self.policy.all_or_none:
             in_effect.update(tool for tool in group if self.spending.steps(tool))
@@ -503,7 +502,7 @@ class PolicyGuard:
         if tool.paid_by is None or call.repeated:
             return
         if (tool.paid_by, purchase_of(tool, call.args)) in self.spending.inherited.calls:
-            # The payment was made by the stopped saga whose run this saga finishes.
+            # The payment was made before the saga's run was stopped and resumed.
             return
 
         payments = self._payments(call)

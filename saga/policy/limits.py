@@ -77,7 +77,7 @@ def _most_expensive_side(expenses: list[StepExpense]) -> list[StepExpense]:
 
 
 class InheritedSpending(FrozenModel):
-    """The calls of a saga that was kept, or stopped after its pivot. They count in the saga that continues its run.
+    """The calls that a saga had made when its run was stopped. They still count once that run is resumed.
 
     Attributes:
         calls: The tool and the purchase of each call.
@@ -125,9 +125,9 @@ class SpendingTracker:
         earlier: What the session's earlier sagas spent.
 
     Attributes:
-        inherited: The calls of the saga that has stopped after its pivot, and whose run this one finishes.
-        kept: The calls of this run that earlier sagas have kept. They count only against limits: a person may revoke
-            them at any time, so they pay for nothing, and complete no group.
+        inherited: The calls that the saga had made before its run was stopped and resumed.
+        kept: The calls of its run that release 0.6 has left in another saga. They count only against limits: a person
+            may revoke them at any time, so they pay for nothing, and complete no group.
     """
 
     def __init__(self, limits: Limits, earlier: Sequence[StepExpense]) -> None:
@@ -189,14 +189,14 @@ class SpendingTracker:
         return expenses
 
     def for_successor(self) -> InheritedSpending:
-        """This saga's calls that are certainly in effect, for a later saga that continues its run."""
+        """This saga's calls that are certainly in effect, for the workflow that resumes it."""
         steps = [step for step in self._calls if step.is_finished]
         calls = [(self._calls[step].tool, purchase_of(step.tool, step.args)) for step in steps]
-        return InheritedSpending(calls=tuple(calls), spent=tuple(self.expenses(steps)))
+        return self.inherited.plus(InheritedSpending(calls=tuple(calls), spent=tuple(self.expenses(steps))))
 
     @property
     def before_in_run(self) -> InheritedSpending:
-        """The calls that this saga's run has made in earlier sagas."""
+        """The calls that this saga's run has made in earlier workflows."""
         return self.kept.plus(self.inherited)
 
     def needs_price(self, call: ValidatedCall) -> bool:

@@ -144,7 +144,7 @@ async def _revocable_steps(client: Client, ledger: Ledger) -> list[RecordedStep]
     has_pivot = any(effects[step.name] is EffectKind.IRREVERSIBLE and step.in_effect for step in saga.steps)
     if has_stopped and has_pivot and saga.state is SagaState.COMMITTED:
         raise NotRevocable(
-            f"saga {saga.id!r} was completed after it had stopped past its pivot, so it "
+            f"saga {saga.id!r} was accepted after it had stopped past its pivot, so it "
             "can't be revoked: undo its steps by hand"
         )
     return [step for step in saga.steps if effects[step.name] is not EffectKind.READ]

@@ -1,4 +1,4 @@
-"""Sends to the writer of a saga's ledger: a decision, reopened steps, or a rollback to begin.
+"""Sends to the writer of a saga's ledger: a decision, reopened steps, a rollback to begin, or a run to resume.
 
 If the newest segment has closed, the sender starts the next one with the saga as it has read it. Of two senders, one
 finds that id taken, and reads the saga again. So no segment starts from a state that is out of date.
@@ -6,6 +6,7 @@ finds that id taken, and reads the saga again. So no segment starts from a state
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -25,14 +26,14 @@ from countermand.saga.history.temporal_queries import if_found, initial_state
 from countermand.saga.ledger.decisions import ResidualDecision, ResidualDecisionResult, result_if_resolved
 from countermand.saga.ledger.events import Reopened
 from countermand.saga.ledger.fold import apply
-from countermand.saga.ledger.handover import Handover, RecoveryTrigger
+from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDITED_AS, RECOVERS, SETTLE_TYPE, SagaName, saga_id_of
-from countermand.saga.model.reports import RollbackCause, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, RollbackCause, SagaReport, SagaState
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.settle import FINISHED, FIRST_ROUND, UNSIGNED, SettleSaga
+from countermand.saga.recovery.settle import FIRST_ROUND, HAND_BACK, UNSIGNED, SettleSaga
 
 
 class NoSuchResidual(CountermandError):
@@ -199,12 +200,20 @@ async def _signal(client: Client, segment: WorkflowExecution, steps: Sequence[Re
     return True
 
 
-async def report_finished(client: Client, saga_id: str, by_saga: str) -> None:
-    """Commit a saga that has stopped after its pivot, if it is intact, because ``by_saga`` has completed its run."""
-    segments = await locate_resumed(client, saga_id)
-    if segments is not None and segments.is_settling:
+async def hand_back(client: Client, ledger: Ledger, request: HandBack) -> None:
+    """Have a saga's own workflow started again, unless another sender has changed the saga since it was read."""
+    segments = ledger.segments
+    if segments.is_settling:
         handle = client.get_workflow_handle(segments.later[-1].id, run_id=segments.later[-1].run_id)
-        await if_found(handle.execute_update(FINISHED, by_saga, result_type=SagaReport))
+        # The segment closes in place of an answer.
+        with suppress(WorkflowUpdateFailedError):
+            await if_found(handle.execute_update(HAND_BACK, request))
+    elif ledger.saga.state in LASTING:
+        # All steps are settled, so the segment needs neither them nor their tools.
+        handover = replace(ledger.saga, by_name={}).handover(await ledger.options(client, SagaOptions()))
+        handover = handover.model_copy(update={"hand_back": request})
+        await start_segment(client, segments, handover, state=ledger.saga.state or SagaState.KEPT)
+        await after_first_round(client, *segments.name)
 
 
 async def decide(

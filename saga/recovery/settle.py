@@ -27,7 +27,9 @@ from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import probe_pivot, recheck_undo, residuals_of, undo_step, waiting_undos
 from countermand.saga.history.extract import DECIDE, REOPEN
 from countermand.saga.history.load import RESIDUALS_REPORT
+from countermand.saga.history.runs import APPLICATION_SAGA
 from countermand.saga.history.segments import SAGA_RESET
+from countermand.saga.history.temporal_queries import SAGA_STATE, initial_state
 from countermand.saga.ledger.decisions import (
     NOT_ACCEPTED,
     NOT_RECORDED,
@@ -38,9 +40,9 @@ from countermand.saga.ledger.decisions import (
     result_if_resolved,
 )
 from countermand.saga.ledger.fold import is_news
-from countermand.saga.ledger.handover import Handover, RecoveryTrigger, RevocationTrigger
+from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger, RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep, StepName
-from countermand.saga.model.ids import SETTLE_TYPE, SegmentId
+from countermand.saga.model.ids import SETTLE_TYPE, SegmentId, saga_id_of
 from countermand.saga.model.reports import (
     UNFINISHED,
     CauseKind,
@@ -55,8 +57,8 @@ from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
 from countermand.saga.recovery.alerts import SLOW, SLOW_AFTER, alert_needs_attention, alert_slow_rollback, tell_session
 from countermand.saga.recovery.residuals import Residuals
 
-FINISHED = "countermand.finished"
-"""The update by which an application reports that it has finished the run of a saga that stopped after its pivot."""
+HAND_BACK = "countermand.hand_back"
+"""The update by which an application resumes the run of a saga that has stopped after its pivot."""
 
 FIRST_ROUND = "countermand.first_round"
 """The update that waits until the undos which could run at once have run."""
@@ -90,6 +92,7 @@ class SettleSaga:
 
         self._first_report: SagaReport | None = None
         self._is_sealed = True
+        self._has_handed_back = False
         self._sealing = asyncio.Lock()
         # The running undo, recheck or probe of each step, by the step's number.
         self._undos: dict[int, asyncio.Task[None]] = {}
@@ -110,6 +113,9 @@ class SettleSaga:
         return self.report()
 
     async def _settle(self) -> None:
+        if self._start.hand_back:
+            await self._hand_back(self._start.hand_back)
+            return
         if self._start.why is None:
             self._ledger.publish(self._residuals.state)
         else:
@@ -178,6 +184,8 @@ class SettleSaga:
         while True:
             await workflow.wait_condition(self._has_work)
             self._check_not_reset()
+            if self._has_handed_back:
+                return
             for step in self._due():
                 self._start_undo(step)
 
@@ -194,7 +202,7 @@ class SettleSaga:
 
     def _has_work(self) -> bool:
         """Whether the main loop has something to do."""
-        if _was_reset() or self._due() or self._not_yet_escalated():
+        if _was_reset() or self._has_handed_back or self._due() or self._not_yet_escalated():
             return True
         return self._residuals.state is not self._ledger.state or not self._is_sealed or self._has_ended()
 
@@ -373,27 +381,36 @@ class SettleSaga:
         self._ledger.locks.release(self._residuals.held)
         self._residuals.accept()
 
-    @workflow.update(name=FINISHED, unfinished_policy=_ABANDON)
-    async def finished(self, by_saga: str) -> SagaReport:
-        """Commit a saga that stopped after its pivot, if it is intact, because ``by_saga`` has finished its run."""
+    @workflow.update(name=HAND_BACK, unfinished_policy=_ABANDON)
+    async def hand_back(self, request: HandBack) -> None:
+        """Give a saga that has stopped after its pivot back to its own workflow, if it is intact."""
         await self._after_first_round()
+        # An operator must be told of a stop, and the audit log must have it, before the saga goes on.
+        await workflow.wait_condition(lambda: not self._has_work() and not self._sealing.locked())
         async with self._deciding:
-            held = self._residuals.held
-            # Only the calls of a graph's run have request ids. Any other saga has no run that another could finish.
-            # The steps that reserve a daily limit never have such an id.
-            is_run_of_graph = any(step.call.request for step in held)
-            # Unlike an operator who accepts the saga, a run must not commit it with a call in doubt, or after a
-            # termination or a restore. ``can_go_forward`` rules those out.
-            if is_run_of_graph and self._residuals.is_intact() and can_go_forward(self._saga_report()):
-                self._record_escalations()
-                for step in held:
-                    self._ledger.journal.record_residual(
-                        step, decision=ResidualAction.ACCEPT, by="executor", reason=by_saga
-                    )
-                self._accept()
-        # The reply waits until the main loop has put the new state into the search attributes.
-        await workflow.wait_condition(lambda: self._ledger.state is self._residuals.state)
-        return self._saga_report()
+            # Unlike an operator who accepts the saga, a run must not go on with a call in doubt, or after a termination
+            # or a restore. ``can_go_forward`` rules those out.
+            if self._residuals.is_intact() and can_go_forward(self._saga_report()):
+                await self._hand_back(request)
+                # This keeps any decision waiting until the workflow has closed, which is also this update's answer.
+                await workflow.wait_condition(lambda: False)
+
+    async def _hand_back(self, request: HandBack) -> None:
+        """End this segment, and start the saga's own workflow again as its next writer."""
+        self._check_not_reset()
+        saga_id = saga_id_of(workflow.info().workflow_id)
+        await workflow.start_child_workflow(
+            APPLICATION_SAGA,
+            request.input,
+            id=saga_id,
+            memo=request.memo,
+            search_attributes=initial_state(saga_id, self._start.options, self._start.owner),
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        )
+        if self._start.options.visibility:
+            # Lists must show the state of the new writer.
+            workflow.upsert_search_attributes([SAGA_STATE.value_unset()])
+        self._has_handed_back = True
 
     @workflow.signal(name=REOPEN, unfinished_policy=_ABANDON)
     async def reopen(self, steps: tuple[RecordedStep, ...]) -> None:

@@ -13,6 +13,9 @@ A step may stay pending for days. The subclass
 ``GraphTurn`` starts its clients itself, and replaces one that is lost. Any other saga gets a new client when its run is
 resumed. The steps that were running in the previous client are orphaned until the new one adopts them by sending their
 calls again.
+
+A saga that is kept, or has stopped after its pivot, can be resumed too. It is then continued by a new run of this
+workflow, which starts with its ``successor``.
 """
 
 import asyncio
@@ -22,8 +25,10 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.execution.executor import SagaExecutor
-from countermand.saga.execution.size_limits import repeated_steps
+from countermand.saga.execution.size_limits import repeated_steps, slim
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_state import ClientCallOptions
+from countermand.saga.ledger.handover import StoppedSaga
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import as_time
 from countermand.saga.model.reports import (
@@ -31,13 +36,12 @@ from countermand.saga.model.reports import (
     CauseKind,
     PendingStep,
     RollbackCause,
-    SagaReport,
     SagaState,
     can_go_forward,
     keeps_calls,
 )
-from countermand.saga.model.tool_descriptor import AnyObject
-from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.tool_descriptor import AnyObject, ToolDescriptor
+from countermand.saga.model.toolset import Toolset, served_tools
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.policy.calls import AdmittedCall, CallOrigin, ValidatedCall
@@ -112,6 +116,27 @@ class ApplicationSaga:
         self._is_closed = False
         self._rollback_mode = start.rollback
         self._ended: asyncio.Future[TransactionResult] = asyncio.get_running_loop().create_future()
+        # These are as in ``StoppedSaga``.
+        self._tools: dict[str, ToolDescriptor] = {}
+        self._results_in: dict[str, str] = {}
+        if start.resumes:
+            self._take_over(start.resumes)
+
+    def _take_over(self, stopped: StoppedSaga) -> None:
+        self._tools = dict(stopped.tools)
+        described = {name: tool.as_tool() for name, tool in stopped.tools.items()}
+        tools = Toolset(recorded=lambda name: described.get(name) or served_tools().find(name))
+        for recorded in stopped.steps:
+            step = SagaStep.of(recorded, tools)
+            step.once_per.is_duplicate = step.no in stopped.repeated
+            if step.tool.once_per and step.call.locks:
+                step.once_per.action = step.call.locks[-1]
+                step.once_per.claim_unless_duplicate()
+            self._saga.steps.append(step)
+        self._results_in = stopped.results_in
+        self._apply_state_delta(ClientStateDelta(number=1, changes=stopped.client_state))
+        if stopped.is_paused:
+            self._lease.pause(self._start.lease, for_message=False)
 
     @workflow.run
     async def run(self, _start: ApplicationSagaInput) -> TransactionResult:
@@ -164,6 +189,8 @@ class ApplicationSaga:
         """Run one tool call as a step."""
         self._record(request)
         self._apply_state_delta(request.state_delta)
+        if request.details.identity in self._results_in:
+            return self.result(request.details.identity)
         return await self._answer(request)
 
     @call.validator
@@ -207,11 +234,9 @@ class ApplicationSaga:
             raise ApplicationError("the saga's run is in progress", type=RUN_IN_PROGRESS)
 
     def _has_reached_pivot(self) -> bool:
-        """Whether an irreversible call is made or under way, in this saga or in the one whose run it finishes."""
-        launched = [step for step in self._saga.steps if step.scheduling.task is not None]
-        return bool(self._start.inherited_spending.calls) or any(
-            step.irreversible and step.may_be_in_effect for step in launched
-        )
+        """Whether an irreversible call is made or under way."""
+        begun = [step for step in self._saga.steps if step.scheduling.task is not None or step.is_finished]
+        return any(step.irreversible and step.may_be_in_effect for step in begun)
 
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
@@ -269,8 +294,8 @@ class ApplicationSaga:
         is_open = not self._is_over()
         return ResumeState(
             client_state=self._client_state,
-            done=self._calls.done(),
-            spent=tuple(self._guard.spending.expenses()),
+            done=(*self._results_in, *self._calls.done()),
+            spent=(*self._guard.spending.inherited.spent, *self._guard.spending.expenses()),
             principal=self._start.principal,
             ended=self._ended.result() if self._ended.done() else None,
             paused=is_open and self._lease.is_paused,
@@ -282,8 +307,31 @@ class ApplicationSaga:
         """The result of a call that is done."""
         state = self._calls.find(identity)
         if state is None:
-            return SagaReply()
+            return SagaReply(result_in=self._results_in.get(identity, ""))
         return SagaReply(result=state.result, repeated=state.is_repeated)
+
+    @workflow.query(name="countermand.successor")
+    def successor(self) -> ApplicationSagaInput | None:
+        """The input of a run of this workflow that continues this one; None unless it has stopped so that one can."""
+        report = self._saga.report()
+        if not (keeps_calls(report) or can_go_forward(report)):
+            return None
+        steps = self._saga.steps
+        stopped = StoppedSaga(
+            steps=slim(step.recorded() for step in steps),
+            repeated=tuple(step.no for step in steps if step.once_per.is_duplicate),
+            tools=self._tools,
+            client_state=self._client_state,
+            results_in=self._results_in | dict.fromkeys(self._calls.done(), workflow.info().run_id),
+            is_paused=self._end is not None or self._lease.is_paused,
+        )
+        continued = {
+            "resumes": stopped,
+            "policy": self._guard.policy,
+            "earlier": self._guard.session_state(),
+            "inherited_spending": self._guard.spending.for_successor(),
+        }
+        return self._start.model_copy(update=continued)
 
     # Client replacement, model calls and client state.
 
@@ -353,22 +401,12 @@ class ApplicationSaga:
 
     def _how_it_ended(self) -> TransactionResult:
         """The saga's report, with what the client's next saga, or a repeat of its request, needs to know."""
-        report = self._saga.report()
         return TransactionResult(
-            report=report,
+            report=self._saga.report(),
             session=self._guard.session_state(),
-            spending_to_inherit=self._spending_to_inherit(report),
             answer=self._end.answer if self._end and self._end.commit else {},
             repeated=repeated_steps(self._saga.steps),
         )
-
-    def _spending_to_inherit(self, report: SagaReport) -> InheritedSpending:
-        """The calls that count in another saga, if one may continue this run."""
-        spending = self._guard.spending
-        if keeps_calls(report):
-            return spending.before_in_run.plus(spending.for_successor())
-        # A saga that goes forward learns of the kept calls from its client's state, as this one has.
-        return spending.for_successor() if can_go_forward(report) else InheritedSpending()
 
     # Serving a call.
 
@@ -571,6 +609,7 @@ class ApplicationSaga:
         """Turn a request into a call that the guard has checked and priced."""
         details = request.details
         tool = details.tool.as_tool()
+        self._tools[tool.name] = details.tool
         origin = CallOrigin(details.agent or self._start.agent, request.id, details.context, details.queue)
         return await self._guard.prepare(tool, AnyObject(request.args), origin)
 

@@ -14,9 +14,10 @@ from datetime import timedelta
 from operator import not_
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, Field, field_serializer
+from pydantic import BaseModel, ConfigDict, Field, field_serializer
 
 from countermand.saga.audit.entries import Salted
+from countermand.saga.ledger.handover import StoppedSaga
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.policy import Policy
@@ -35,7 +36,7 @@ DECISION = "decision"
 """The client state key that says how the agent, or a check, wants the saga to end: a ``RequestedOutcome``."""
 
 CONTINUES_KEPT = "continues_kept"
-"""The client state key for the calls of the client's run that an earlier saga has kept: an ``InheritedSpending``."""
+"""The client state key for the calls of its run that release 0.6 has left in another saga: an ``InheritedSpending``."""
 
 RollbackMode = Literal["on_refusal", "on_error", "on_request"]
 """What rolls a run back; see ``Countermand.wrap``."""
@@ -52,8 +53,6 @@ TAKEN_OVER = "TakenOver"
 RUN_IN_PROGRESS = "RunInProgress"
 """The type of the error with which a saga rejects a request that has to wait for the holder of its lease."""
 
-_OptionalSpending = Annotated[InheritedSpending, Field(exclude_if=lambda spending: not spending.calls)]
-
 
 class ApplicationSagaInput(FrozenModel):
     """The start input of an ``ApplicationSaga``: its lease, policy, principal and options.
@@ -63,7 +62,8 @@ class ApplicationSagaInput(FrozenModel):
         agent: The client's name in steps and in the audit log.
         thread: The thread of the graph that it runs, by which it can be chosen for a revocation.
         earlier: What the client's earlier transactions did.
-        inherited_spending: The calls and expenses of a saga that stopped after its pivot, whose run this one finishes.
+        resumes: The saga so far, if its run had stopped and is resumed.
+        inherited_spending: The calls and expenses of that saga, as its limits count them.
         rollback: What undoes its finished calls.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
         holder: The token of the client that starts the saga, and so holds its lease.
@@ -77,7 +77,10 @@ class ApplicationSagaInput(FrozenModel):
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionPolicyState = Field(default_factory=SessionPolicyState)
-    inherited_spending: _OptionalSpending = InheritedSpending()
+    resumes: StoppedSaga | None = Field(default=None, exclude_if=not_)
+    inherited_spending: InheritedSpending = Field(
+        default=InheritedSpending(), exclude_if=lambda spending: not spending.calls
+    )
     options: SagaOptions = SagaOptions()
     rollback: RollbackMode = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     client: ClientNumber = 0
@@ -254,14 +257,13 @@ class EndRequest(ClientRequest):
 
 
 class TransactionResult(FrozenModel):
-    """How a transaction ended, and the state for the client's next one.
+    """How a transaction ended, and the state for the client's next one."""
 
-    ``spending_to_inherit`` has the calls that stay although it did not commit, for a saga that continues its run.
-    """
+    # The results of 0.6 have a further field.
+    model_config = ConfigDict(extra="ignore")
 
     report: SagaReport
     session: SessionPolicyState
-    spending_to_inherit: _OptionalSpending = InheritedSpending()
     answer: JsonObject = Field(default={}, exclude_if=not_)
     repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_)
 
@@ -270,9 +272,11 @@ class SagaReply(FrozenModel):
     """The result of a request, or why there is none.
 
     ``repeated``: the result is an earlier call's (``once_per``). ``invalid_id``: the error is an ``UnownedResourceId``.
+    ``result_in``: the call was made before the saga was resumed, and this run of its workflow has the result.
     """
 
     result: JsonObject | None = None
+    result_in: str = Field(default="", exclude_if=not_)
     error: str = ""
     invalid_id: bool = Field(default=False, exclude_if=not_)
     approval: ApprovalRequest | None = None

@@ -48,22 +48,20 @@ AGENTS = {
     "any equal call is a repeat": SeedMutation(
         27,
         Change(
-            "agents/langgraph/deduplication/call_log.py",
-            "return self.counts_as_released(record)",
-            "return True",
+            "agents/langgraph/table/call_table.py",
+            "if not record.unclaimed or are_parallel(",
+            "if are_parallel(",
         ),
     ),
     "a lost effect is committed": SeedMutation(
-        202, Change("agents/langgraph/transaction/commit.py", "if lost := call_log.lost_effects():", "if lost := []:")
+        202, Change("agents/langgraph/transaction/commit.py", "if lost := calls.lost_effects():", "if lost := []:")
     ),
     "a refused call is committed": SeedMutation(
-        13, Change("agents/langgraph/transaction/commit.py", "return _why_refused(transaction) or ", "return ")
+        13, Change("agents/langgraph/transaction/commit.py", "return _why_refused(transaction)", "return None")
     ),
     "a retry keeps the calls of its children": SeedMutation(
         10,
-        Change(
-            "agents/langgraph/tracking/child_tasks.py", "lambda _: True", "lambda child: not self._may_continue(child)"
-        ),
+        Change("agents/langgraph/tracking/child_tasks.py", "self._attempt.is_retry or not self._may", "not self._may"),
     ),
     "a failure begins no series": SeedMutation(
         77,
@@ -74,16 +72,16 @@ AGENTS = {
     "a stored result holds no call": SeedMutation(
         77,
         Change(
-            "agents/langgraph/deduplication/call_record.py",
-            "if len(position) > 1 and position not in self.held_by:",
-            "if False:",
+            "agents/langgraph/table/rows.py",
+            "tuple(dict.fromkeys((*self.held_by, self.position)))",
+            "()",
         ),
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274,
         Change(
             "agents/langgraph/tracking/child_tasks.py",
-            "        self._call_log.child_failed(self._attempt.task.position, child)\n",
+            "        self._calls.code_failed(self._within(lambda other: other == child))\n",
             "",
         ),
     ),

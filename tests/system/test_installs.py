@@ -179,7 +179,7 @@ def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: 
     tools = [f"{name}=={version(name)}" for name in TEST_TOOLS]
     environment.install("--resolution", "lowest-direct", *DIRECT, *tools)
     environment.install("--no-deps", "--editable", ROOT, "--editable", ROOT / "examples" / "order_desk")
-    assert "langgraph==1.2.0\n" in uv("pip", "freeze", "--python", environment.folder)
+    assert "langgraph==1.2.9\n" in uv("pip", "freeze", "--python", environment.folder)
     tests = ROOT / "tests" / "integration"
     of_wrap = tests / "agents" / "langgraph"
     # Old releases warn about each other. One file needs providers' clients, which would raise most floors.

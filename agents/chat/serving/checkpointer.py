@@ -223,7 +223,7 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
         transaction = self._transaction
         state = self._current_state()
         if state != self._sent_state:
-            transaction.call_log.risk = self._risk()
+            transaction.run_state.risk = self._risk()
             SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
             self._sent_state = state
             # A saga ignores the client state of a run that it replaced. The state is known to be stored only if the run
@@ -280,7 +280,7 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
 
     def _current_state(self) -> _UncheckpointedState:
         reads = self._transaction.reads
-        objections = self._transaction.call_log.objections()
+        objections = self._transaction.run_state.objections()
         return _UncheckpointedState(self._risk(), objections, reads.is_tainted, reads.has_read)
 
 

@@ -422,20 +422,20 @@ class _ServedGraphRun:
         transaction.graph_tools.use(self._graph)
         if not self._served.continues:
             # ``WrappedGraphRun`` checks a run that continues, together with its nodes.
-            check_tools(transaction.call_log, transaction.graph_tools)
+            check_tools(transaction.run_state, transaction.graph_tools)
         transaction.earlier.residual_effects.tools.update(map(name_index.current_name, self._turn.remaining_tools))
-        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.call_log, transaction.graph_tools)
+        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.run_state, transaction.graph_tools)
 
     async def _load_progress(self) -> None:
         """Load what earlier runs have stored in the saga, so that their calls are not made again."""
-        call_log = self._transaction.call_log
-        call_log.load(await self._workflow.query(GraphTurn.progress))
+        run_state = self._transaction.run_state
+        run_state.load(await self._workflow.query(GraphTurn.progress))
         # This run resumes the paused one. Otherwise the saga would pause again at this run's end.
-        call_log.paused.clear()
+        run_state.graphs.paused.clear()
         previous_run_was_lost = self._given.checkpoint is None
         if previous_run_was_lost:
             # That run may have finished the paused tasks without telling its saga.
-            call_log.unfinished.dismiss_waiting(self._served.name)
+            run_state.unfinished.dismiss_waiting(self._served.name)
 
     async def _paused_output(self, error: BaseException | None) -> GraphRunOutput:
         """Return what a paused run waits for, once the saga knows whether the next run can safely continue it."""

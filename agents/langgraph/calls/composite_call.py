@@ -4,8 +4,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from countermand.agents.langgraph.calls.task_context import CompositeCall, TaskContext
-from countermand.agents.langgraph.deduplication.call_record import CallSite
 from countermand.agents.langgraph.internals import is_pause
+from countermand.agents.langgraph.table.rows import CallSite
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.model.types import JsonObject
 
@@ -15,20 +15,20 @@ def track_composite_call(
     transaction: Transaction, task: TaskContext, call: CompositeCall, args: JsonObject
 ) -> Generator[None]:
     """Record that the call has reached its tool, and fail the transaction if that tool raises an error."""
-    call_log = transaction.call_log
+    calls = transaction.calls
     is_only_call = task.only_call == call.tool.name
     if is_only_call:
         # A middleware may repeat a call that has succeeded. Its inner calls must then get their earlier results.
-        for earlier in call_log.calls_in_superstep(task.position, call.call_id):
+        for earlier in calls.calls_in_superstep(task.position, call.call_id):
             if earlier.position == task.position:
                 earlier.abandon()
 
     site = CallSite(task.position, by_model=call.call_id is not None, only_call=is_only_call)
-    record = call_log.enter(site, call.tool.name, args)
+    record = calls.enter(site, call.tool.name, args)
     record.add_id(call.call_id)
     # Only the inner calls count as effects. They send this record to the saga, which may hear nothing after them.
     record.expect_effect()
-    record.supersede()
+    record.superseded = True
 
     task.composite_calls[call.run_id] = call
     try:
@@ -41,7 +41,7 @@ def track_composite_call(
         raise
     else:
         record.record_reply(has_result=True, refusal="")
-        record.supersede()
+        record.superseded = True
     finally:
-        record.finish()
+        record.running = False
         del task.composite_calls[call.run_id]

@@ -19,7 +19,7 @@ from opentelemetry.trace import Span, get_current_span
 
 from countermand.agents.langgraph.calls import results
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
+from countermand.agents.langgraph.table.attempts import ToolAttemptResult
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import SyncCaller, WaitingCaller
 from countermand.saga.model.default_timeouts import MIN_ATTEMPTS, SHORT_WAIT, backoff

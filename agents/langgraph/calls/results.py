@@ -8,14 +8,17 @@ A tool that ``runs_on_worker`` always has its result from the record.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import cast
 
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException
+from pydantic import ValidationError
 
-from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
 from countermand.agents.langgraph.internals import is_pause
-from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, ToolRefused, ToolUnavailable
+from countermand.agents.langgraph.table.attempts import ToolAttemptResult, error_in_form
+from countermand.agents.langgraph.table.rows import RefusalForm
+from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
@@ -54,6 +57,14 @@ def restored(invocation: ToolInvocation, recorded: JsonObject, *, by_model: bool
         return tuple(cast("Sequence[object]", result))
     # If a probe has supplied the result, it may have returned the content without an artifact.
     return _as_content(invocation, result)
+
+
+def refused_before(invocation: ToolInvocation, form: RefusalForm) -> ToolAttemptResult:
+    """The attempt whose refusal a repeat gets again, as far as it can be restored. The rest becomes ``ToolRefused``."""
+    if form.returned is not None and invocation.call_id is None:
+        with suppress(ToolError, ValidationError):
+            return ToolAttemptResult(refused=[restored(invocation, form.returned, by_model=False)])
+    return ToolAttemptResult(raised=None if invocation.call_id else error_in_form(form))
 
 
 def refusal(

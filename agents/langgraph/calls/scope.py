@@ -25,8 +25,8 @@ from countermand.agents.langgraph.calls.local_read import LocalRead, record_poss
 from countermand.agents.langgraph.calls.step_call import StepCall
 from countermand.agents.langgraph.calls.task_context import CompositeCall, TaskContext
 from countermand.agents.langgraph.calls.tool_runner import running_tool
-from countermand.agents.langgraph.deduplication.call_record import CallSite
 from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.table.rows import CallSite
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
@@ -192,11 +192,11 @@ class CallScope:
             return
         # A pause would start the saga, to keep this refusal. Its principal can be read only here, within a task.
         self.transaction.apply_options()
-        record = self.transaction.call_log.enter(CallSite(task.position, by_model=call_id is not None), name, None)
+        record = self.transaction.calls.enter(CallSite(task.position, by_model=call_id is not None), name, None)
         record.refuse(f"{name}: {why}")
         record.add_id(call_id)
         is_optional = self.transaction.graph_tools.is_optional(name, in_subgraph=len(task.position) > 1)
-        record.apply_rollback_option(may_be_refused=self.may_continue or is_optional)
+        record.may_be_refused = self.may_continue or is_optional
         if isinstance(args := as_json(given), dict):
             record.record_arguments(args, describe_call(name, args))
 

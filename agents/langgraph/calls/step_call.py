@@ -32,9 +32,9 @@ from countermand.agents.langgraph.calls import results
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallStatus
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.calls.tool_runner import ToolRunner
-from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolAttemptResult, ToolTraits
-from countermand.agents.langgraph.deduplication.suspected_duplicates import check_not_duplicate, must_stay_refused
 from countermand.agents.langgraph.internals import is_pause, skip_resume_values
+from countermand.agents.langgraph.table.attempts import ToolAttemptResult
+from countermand.agents.langgraph.table.rows import CallRecord, CallSite, ToolTraits
 from countermand.agents.langgraph.tool_arguments import (
     edited,
     injected_by_caller,
@@ -43,6 +43,7 @@ from countermand.agents.langgraph.tool_arguments import (
     state_read_by,
     without_defaults,
 )
+from countermand.agents.langgraph.transaction.earlier_sagas import is_call
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
@@ -55,13 +56,14 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolRefused,
 )
-from countermand.saga.model.exception_formatting import without_detail
+from countermand.saga.model.exception_formatting import for_developer, without_detail
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool_descriptor import describe
 from countermand.saga.model.toolset import runs_on_worker, tools_of
 from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.pipeline.spans import traceparent_of
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaReply
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import ToolInvocation
@@ -103,7 +105,7 @@ class StepCall:
         if task.is_left_over:
             refusal = f"{invocation.tool.name} was not called, because the code that has started its task has failed"
             given = without_defaults(invocation.tool.declaration, args)
-            transaction.call_log.add_left_over(task.position, invocation.tool.name, given, refusal)
+            transaction.calls.add_left_over(task.position, invocation.tool.name, given, refusal)
             raise ToolRefused(refusal)
         if task.pause is not None:
             # The task will run again. A call from its retry or its ``except`` clause would then be one too many.
@@ -129,10 +131,8 @@ class StepCall:
             is_inner=is_inner,
             only_call=task.only_call == self._tool.name,
             injected=injected_by_caller(invocation),
-            messages=task.messages if self._by_model else (),
-            refusals_in_prompt=task.refusals_in_prompt(),
         )
-        self._record = transaction.call_log.enter(self._site, self._tool.name, without_defaults(self._tool, args))
+        self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # A new record has no description until ``_describe`` runs.
         self._is_repeat = bool(self._record.description)
         # A repeat shares the record, and gives it a later ``made``. ``_is_latest`` notices that.
@@ -145,11 +145,11 @@ class StepCall:
         self._code = ToolRunner(transaction, invocation)
         self._reply = SagaReply()
         self._repeats_residual = False
-        self._replays_refusal = False
+        self._replays_refusal = self._record.replays_refusal
 
     def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
-        """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
-        traits = ToolTraits(
+        """Record what the table needs to judge the call without its tool, as in the process that resumes the run."""
+        record.traits = ToolTraits(
             parameters=parameters_of(self._tool),
             alternatives=alternatives_in(self._invocation.tool.definition.declared.options),
             uses_outbox=self._tool.outbox,
@@ -159,11 +159,10 @@ class StepCall:
             is_shadowed=self._transaction.graph_tools.is_shadowed(self._tool),
             defined_as=self._tool.site.qualified_name,
         )
-        record.bind_tool(traits)
         # The result of an inner call reaches its model within the result of the outer one.
         record.add_id((self._outer or self._invocation).call_id)
-        record.apply_rollback_option(may_be_refused=excused or bool(self._tool.optional))
-        record.describe(describe_call(self._tool.name, args))
+        record.may_be_refused = excused or bool(self._tool.optional)
+        record.description = describe_call(self._tool.name, args)
 
     @contextmanager
     def entered(self) -> Generator[None]:
@@ -190,13 +189,13 @@ class StepCall:
             raise
         finally:
             if self._is_latest:
-                record.finish()
+                record.running = False
             if self._is_read or self._reply.repeated:
                 # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
-                record.supersede()
+                record.superseded = True
 
     def _record_reply(self) -> None:
-        """Record the saga's final reply in the call log."""
+        """Record the saga's final reply in the table."""
         record = self._record
         # The saga reports a tool's own ``interrupt()`` as a refusal, but the resumed run makes the call again.
         refusal = "" if is_pause(self._code.last.raised) else self._reply.error
@@ -205,8 +204,9 @@ class StepCall:
         )
 
         # A message that a tool has returned to a model names that one call, and so can't be given to a repeat.
-        if refusal and self._invocation.call_id is None:
-            self._transaction.call_log.refused_attempts[record.identity] = self._code.last
+        if refusal and self._invocation.call_id is None and not self._replays_refusal:
+            self._transaction.refused_attempts[record.identity] = self._code.last
+            record.refusal_form = self._code.last.refusal_form(self._invocation.tool.definition.results)
         if record.done or self._replays_refusal:
             self._skip_consumed_resume_values()
 
@@ -223,7 +223,7 @@ class StepCall:
         self._task.finished.add(record.identity)
         has_interrupted = bool(self._code.resume_values.indexes)
         if record.interrupts and not has_interrupted:
-            record.record_interrupts(skip_resume_values(record.interrupts))
+            record.interrupts = skip_resume_values(record.interrupts)
 
     @property
     def _is_latest(self) -> bool:
@@ -234,15 +234,14 @@ class StepCall:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
         transaction = self._transaction
         record = self._record
-        if record.replays_refusal(self._site) or self._must_stay_refused():
-            self._replays_refusal = True
-            # The caller may catch only the tool's own error. After a pause, it gets ``ToolRefused`` instead.
-            self._code.last = transaction.call_log.refused_attempts.get(record.identity, self._code.last)
+        if self._replays_refusal:
+            in_this_process = transaction.refused_attempts.get(record.identity)
+            self._code.last = in_this_process or results.refused_before(self._invocation, record.refusal_form)
             self._reply = SagaReply(error=record.refusal, invalid_id=record.has_invalid_id)
             return
         if record.committed_in:
             # The run is a replay or a fork, and an earlier saga has made this call.
-            self._reply = await transaction.saga(record.committed_in).result(record.identity)
+            self._reply = await self._earlier_result(record.committed_in)
             return
         if original_outcome := transaction.request.original_outcome:
             # The run repeats a request with an idempotency key.
@@ -259,13 +258,26 @@ class StepCall:
                 await self._await_pending(reply.pending, caller)
             elif reply.approval is not None:
                 await self._request_approval(reply.approval, caller)
+            elif reply.result_in:
+                self._reply = await self._earlier_result(transaction.saga_client.id)
+                return
             else:
                 return
 
-    def _must_stay_refused(self) -> bool:
+    async def _earlier_result(self, saga_id: str) -> SagaReply:
+        """Fetch the call's result from the history of the workflow that has made it, or else from the saga's record."""
         transaction = self._transaction
-        may_roll_back = transaction.options.rollback != "on_request"
-        return must_stay_refused(transaction.call_log, self._record, may_roll_back=may_roll_back)
+        if reply := await transaction.saga(saga_id).result(self._record.identity):
+            return reply
+        saga = await read_saga(await transaction.engine.client(), saga_id)
+        args = recorded_arguments(self._with_edits())
+        steps = [step for step in saga.steps if is_call(step, self._tool.name, args) and step.result is not None]
+        equal_calls = [each for each in transaction.calls.equal_to(self._record) if each.done]
+        if len(steps) != len(equal_calls):
+            raise CountermandError(
+                f"Temporal no longer has the result of {self._record.description} in saga {saga_id}: send new input"
+            )
+        return SagaReply(result=steps[equal_calls.index(self._record)].result)
 
     def result(self) -> object:
         """Turn the saga's reply into what the tool itself would have returned or raised, and show it in the stream."""
@@ -338,7 +350,8 @@ class StepCall:
         except PolicyRefused as refusal:
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
             if refusal.rule == "schema":
-                self._record.invalidate_arguments()
+                # The tool's next call then counts as their correction.
+                self._record.fingerprint = ""
             return SagaReply(error=f"{self._tool.name}: {refusal}")
 
     async def _await_siblings(self) -> None:
@@ -378,7 +391,7 @@ class StepCall:
         # A repeat of a call that is done only fetches its result.
         if not self._tool.locks or self._record.done:
             return ()
-        if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
+        if any(other.traits.takes_locks for other in transaction.calls.records if other is not self._record):
             # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock table can see.
             return ()
         return self._tool.locks_of(recorded_arguments(self._invocation), transaction.saga_client.start.principal)
@@ -412,7 +425,7 @@ class StepCall:
         )
         thread = transaction.caller_threads.add(caller)
         self._code.context.thread = None if dispatcher.detached else thread
-        with transaction.call_log.sending() as state_delta:
+        with transaction.run_state.sending() as state_delta:
             call = transaction.saga_client.call(
                 request.model_copy(update={"state_delta": state_delta}), dispatcher, transaction.decisions
             )
@@ -421,7 +434,7 @@ class StepCall:
 
         if self._code.resume_values.indexes:
             # The tool called ``interrupt()``. A repeat doesn't run the tool, and must skip its resume values.
-            record.record_interrupts(len(self._code.resume_values.indexes))
+            record.interrupts = len(self._code.resume_values.indexes)
         return reply
 
     def _with_edits(self) -> ToolInvocation:
@@ -433,7 +446,7 @@ class StepCall:
         return invocation
 
     def _check_may_be_made(self, args: JsonObject) -> None:
-        """Apply the rules that need the call log or the thread, and so run locally. Raises ``PolicyRefused``."""
+        """Apply the rules that need the table of calls or the thread, and so run locally. Raises ``PolicyRefused``."""
         transaction = self._transaction
         record = self._record
         # An earlier saga of the thread may have made this very call, and failed to undo it.
@@ -442,16 +455,18 @@ class StepCall:
             raise PolicyRefused(REPEAT, refusal)
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
-        record.prepare_to_send(is_pivot=self._tool.effect is EffectKind.IRREVERSIBLE and not self._tool.outbox)
-        if record.done:
+        record.is_pivot = self._tool.effect is EffectKind.IRREVERSIBLE and not self._tool.outbox
+        if record.done or self._is_read:
             # A repeat only gets its earlier result.
             return
-        if transaction.call_log.requested_outcome.abort_reason and not self._is_read:
+        if transaction.run_state.requested_outcome.abort_reason:
             raise PolicyRefused("aborted", "the transaction was aborted: call no more tools")
         if record.is_pivot:
             self._check_pivot()
-        if not self._is_read:
-            check_not_duplicate(transaction.call_log, record, is_strict=transaction.options.is_strict)
+        if earlier := transaction.calls.may_repeat(record, is_strict=transaction.options.is_strict):
+            reason = f"no rollback would undo it, and it may repeat {earlier.description}, which is in effect"
+            advice = "code that runs again must first repeat its calls, with the same arguments"
+            raise PolicyRefused(REPEAT, for_developer(reason, advice))
 
     async def _request(self, args: JsonObject, caller: WaitingCaller, *, stalled: timedelta) -> CallRequest:
         """Build the call's next request, with a person's last answer to its approval, if there is one."""
@@ -530,15 +545,14 @@ class StepCall:
 
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga is already bound to be rolled back, which it then could not be."""
-        call_log = self._transaction.call_log
         if not self._transaction.options.is_strict:
             # Neither a stopped agent nor a refusal rolls this transaction back.
             return
-        for stop in call_log.unfinished.stops:
+        for stop in self._transaction.run_state.unfinished.stops:
             # An agent has ended early. That rolls the saga back, unless a retry still takes up the agent's work.
             if not stop.may_be_retried:
                 raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
-        for other in call_log.refused():
+        for other in self._transaction.calls.refused():
             # A call without a refusal has only been interrupted, and may still be made.
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
@@ -641,7 +655,7 @@ class StepCall:
             transaction.check_open()
 
     async def _suspension(self, *interrupts: Interrupt) -> GraphInterrupt:
-        """Save the call log, and return the error that pauses the run.
+        """Save the run's state, and return the error that pauses the run.
 
         Unlike ``interrupt()``, it consumes none of the task's resume values.
         """
@@ -653,7 +667,7 @@ class StepCall:
     def _warning(self) -> str:
         """Tell the model what a correction may change, and what is undone without one."""
         record = self._record
-        effects = [effect.description for effect in self._transaction.call_log.effects()]
+        effects = [effect.description for effect in self._transaction.calls.effects()]
         had_invalid_arguments = not record.fingerprint or record.has_invalid_id
         alternatives = None if had_invalid_arguments else record.traits.alternatives
         refusal_is_harmless = record.may_be_refused or self._is_read

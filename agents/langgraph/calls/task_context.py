@@ -1,7 +1,7 @@
 """The task within which a call is made, as the code around the call knows it."""
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from uuid import UUID
 
@@ -35,14 +35,13 @@ class TaskContext:
         only_call: The tool's name, if the task exists only to make one call, as the tool tasks of an agent do.
         messages: The messages of its graph's state.
         outer: The execution within which it runs, if any.
-        refusals_in_prompt: Returns the identities of the refusals that its graph's model has read last.
         is_tool_node: Whether its node is known to be LangGraph's ``ToolNode``, and not the application's own code.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
-        pause: None, unless a call within it has paused the run. The task must then end with these interrupts, even
-            if its code swallows the call's own. The tuple is empty if a parallel task raises the approval request.
+        pause: None, unless a call within it or its children has paused the run. The task must then end with these
+            interrupts, even if its code swallows them. The tuple is empty if a parallel task raises the request.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
-            releases its calls if that run, or one around it, fails.
+            unclaims its calls if that run, or one around it, fails.
         slots: The slots of its running calls among those of their message, by the LangChain runs of their tools.
         composite_calls: Its running calls of composite tools, by their LangChain runs.
     """
@@ -52,7 +51,6 @@ class TaskContext:
     only_call: str | None = None
     messages: Sequence[object] = ()
     outer: "TaskContext | None" = None
-    refusals_in_prompt: Callable[[], Collection[str]] = tuple
     is_tool_node: bool = False
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from opentelemetry.trace import get_current_span
 from pydantic import BaseModel
 
-from countermand.agents.langgraph.deduplication.call_record import ToolAttemptResult
 from countermand.agents.langgraph.internals import ConsumedResumeValues, is_pause
+from countermand.agents.langgraph.table.attempts import ToolAttemptResult
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerJob
 from countermand.saga.model.errors import (

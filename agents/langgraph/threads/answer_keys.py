@@ -3,7 +3,7 @@
 A key is stored with the pause that it answers, before the graph runs::
 
     checkpoint 7    "Pay Ada?"    "yes" with key k1     stored: k1 answers checkpoint 7
-    checkpoint 7                  "yes" with key k1     may retry a run that died, so its saga's call log decides
+    checkpoint 7                  "yes" with key k1     may retry a run that died, so its saga's state decides
     checkpoint 12   "Pay Bob?"    "yes" with key k1     a copy: the graph does not run
 
 An answer that has lost against another one is stored too, so that its copy gets the same ``AnswerConflict``.
@@ -14,6 +14,7 @@ Each key has a checkpoint namespace of its own, so that answers which arrive tog
 from dataclasses import dataclass
 
 from countermand.agents.langgraph.internals import names_interrupts
+from countermand.agents.langgraph.threads.claim_log import ResumeClaimLog
 from countermand.agents.langgraph.threads.saga_markers import new_marker
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread, StartingCheckpoint
 from countermand.saga.client.loop_bridge import WaitingCaller
@@ -57,7 +58,9 @@ class AnswerKeys:
         # An update may skip the node that has asked, so that the next question would get the answer.
         turn = f"{self.origin.checkpoint_id} {self.origin.revisions} {self.origin.edits}"
         interrupts = () if names_interrupts(self.input) else self.origin.interrupts
-        return {turn, *(interrupt.id for interrupt in interrupts)}
+        # LangGraph 1.2.9 gives all interrupts of one task the same id, so the later ones are counted.
+        later = range(ResumeClaimLog.of(self.origin.writes).questions_asked_again)
+        return {turn, *(interrupt.id for interrupt in interrupts), *map(str, later)}
 
 
 def _namespace_of(key: str) -> str:

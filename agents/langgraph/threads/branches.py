@@ -26,7 +26,7 @@ from langchain_core.messages import ToolMessage
 from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
-from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
 from countermand.agents.langgraph.threads.thread import (
@@ -301,9 +301,9 @@ class ForkHandler:
             # are known to hold. A person decides about a call that equals an earlier one.
             last_with_effects, _ = self.notices[-1]
             if saga_id == last_with_effects.id:
-                transaction.call_log.offer(progress, saga_id)
+                transaction.run_state.offer(progress, saga_id)
             else:
-                self.calls.update((record.tool, record.fingerprint) for record in CallLog.of(progress).effects())
+                self.calls.update((record.tool, record.fingerprint) for record in RunState.of(progress).calls.effects())
 
     @property
     def _spans_runs(self) -> bool:
@@ -323,8 +323,7 @@ class ForkHandler:
         if progress is None:
             # Only the saga's history could tell, and Temporal has deleted that.
             return "some"
-        # ``committed_in`` marks a result that this saga has only reused from an earlier one.
-        effects = [record for record in CallLog.of(progress).effects() if not record.committed_in]
+        effects = RunState.of(progress).calls.effects()
         later = [record for record in effects if record.made > known_until]
         if len(later) == len(effects):
             return "all"
@@ -439,7 +438,7 @@ class ThreadUpdater:
 
     async def _end_turn(self, end: TurnEnd, caller: WaitingCaller, *, is_rolled_back: bool) -> bool:
         """Let the run that resumes the pause begin another saga, and return whether it can."""
-        call_log = self.transaction.call_log
+        run_state = self.transaction.run_state
         saga_id = self.transaction.saga_client.id
         origin = await self.thread.origin(caller)
         if origin is None or origin.saga_ref.saga != saga_id:
@@ -447,7 +446,7 @@ class ThreadUpdater:
             return False
 
         paused_nodes = {position[:1] for position in end.paused}
-        has_calls_within = any(effect.position[:1] in paused_nodes for effect in call_log.effects())
+        has_calls_within = any(effect.position[:1] in paused_nodes for effect in run_state.calls.effects())
         if is_rolled_back and has_calls_within:
             # That node would continue with the results of undone calls, and no notice reaches its own state. So the
             # thread needs new input, whose first interrupt must not get this turn's message again.
@@ -457,7 +456,7 @@ class ThreadUpdater:
         saga_ref = origin.saga_ref.model_copy(update={"has_ended_turn": True, "settled_calls": end.last_calls})
         if has_calls_within:
             saga_ref = saga_ref.model_copy(update={"committed_within": origin.checkpoint_id})
-        await self.thread.revise_saga_ref(origin, saga_ref, call_log.dump_for_next_turn(end.paused, saga_id), caller)
+        await self.thread.revise_saga_ref(origin, saga_ref, run_state.dump_for_next_turn(end.paused, saga_id), caller)
         return True
 
     async def _has_lost_thread(self, report: SagaReport | None, caller: WaitingCaller) -> bool:

@@ -3,8 +3,8 @@
 - **A failed task stores no output.** A node's router runs in the node's task, after the node has written its update. If
   the router raises, LangGraph stores that update with the error. On resume it takes the task for finished, finds no
   edge to follow, and ends the run (langgraph#8834). Without the update, the task runs again.
-- **The saga learns first that a result was dropped.** Otherwise a run that resumes after a crash would take the repeat
-  of that call for a new call.
+- **The saga learns first of what no checkpoint shows**, such as a lost result (``RunState.is_ahead_of_saga``).
+- **A subgraph with a memory reads of the rollbacks since its last run** (``subgraph_memory.py``).
 - **A run stores nothing once it learns that another run holds its saga.**
 
 The application's checkpointer is not changed: the run gets this proxy in its config.
@@ -26,6 +26,7 @@ from langgraph.checkpoint.base import (
 from typing_extensions import override
 
 from countermand.agents.langgraph.internals import without_partial_output
+from countermand.agents.langgraph.threads.subgraph_memory import SubgraphNotices
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
 
@@ -38,7 +39,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
     Args:
         saver: The application's checkpointer.
         transaction: The run's transaction.
-        sync_state: Stores the call log in the saga.
+        sync_state: Stores the run's state in the saga.
         loaded: The checkpoint that the run starts from, if it has just been read. It answers the run's first read, so
             that a long conversation is not deserialized twice.
     """
@@ -54,6 +55,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
         self._transaction = transaction
         self._sync_state = sync_state
         self._loaded = loaded
+        self._notices = SubgraphNotices()
 
     @override
     def __getattribute__(self, name: str) -> Any:
@@ -69,11 +71,11 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._take_loaded(config) or self._saver.get_tuple(config)
+        return self._take_loaded(config) or self._notices.added_to(self._saver.get_tuple(config), config)
 
     @override
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._take_loaded(config) or await self._saver.aget_tuple(config)
+        return self._take_loaded(config) or self._notices.added_to(await self._saver.aget_tuple(config), config)
 
     def _take_loaded(self, config: RunnableConfig) -> CheckpointTuple | None:
         loaded = self._loaded
@@ -90,7 +92,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         if not self._prepare_write():
             return config
-        return self._saver.put(config, checkpoint, metadata, new_versions)
+        return self._saver.put(config, checkpoint, self._notices.noted_in(metadata, config), new_versions)
 
     @override
     async def aput(
@@ -102,7 +104,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         if not await self._aprepare_write():
             return config
-        return await self._saver.aput(config, checkpoint, metadata, new_versions)
+        return await self._saver.aput(config, checkpoint, self._notices.noted_in(metadata, config), new_versions)
 
     @override
     def put_writes(self, config: RunnableConfig, writes: _Writes, task_id: str, task_path: str = "") -> None:
@@ -126,13 +128,22 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
     def _atakes_task_path(self) -> bool:
         return "task_path" in inspect.signature(self._saver.aput_writes).parameters
 
+    @property
+    def _must_sync(self) -> bool:
+        transaction = self._transaction
+        # A transaction that has failed can't commit in any case, and may be unable to reach its saga.
+        saga = transaction.saga_client
+        may_commit = saga.started and not (saga.ended or transaction.state.failure)
+        # A served run buffers its writes, and so applies this rule when it stores them.
+        return may_commit and not transaction.served and transaction.run_state.is_ahead_of_saga
+
     def _prepare_write(self) -> bool:
         """Bring the saga up to date if necessary, and return whether the run may write."""
-        if self._transaction.call_log.has_unsent_drops:
+        if self._must_sync:
             SyncCaller(self._transaction.engine.submit, self._sync_state).wait()
         return not self._transaction.saga_client.is_taken_over
 
     async def _aprepare_write(self) -> bool:
-        if self._transaction.call_log.has_unsent_drops:
+        if self._must_sync:
             await AsyncCaller(self._transaction.engine.submit, self._sync_state).wait()
         return not self._transaction.saga_client.is_taken_over

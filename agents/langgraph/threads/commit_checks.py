@@ -8,8 +8,8 @@ import inspect
 from collections.abc import Awaitable
 from functools import partial
 
-from countermand.agents.langgraph.deduplication.refused_calls import replacements_in
 from countermand.agents.langgraph.options import CommitCheck
+from countermand.agents.langgraph.table.refusals import replacements_in
 from countermand.agents.langgraph.threads.branches import spent_by_others, spent_on
 from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.transaction.commit import why_unfinished
@@ -46,7 +46,7 @@ async def check_session_limit(
         since: The thread's newest checkpoint before the run began.
     """
     limit = session_limit(transaction)
-    if not (transaction.call_log.effects() and limit.is_set):
+    if not (transaction.calls.effects() and limit.is_set):
         return
     by_saga = await spent_on(thread, transaction, caller, since=since)
     own = by_saga.get(transaction.saga_client.id, ())
@@ -56,7 +56,7 @@ async def check_session_limit(
     try:
         check_session(limit, others, own)
     except PolicyRefused as refusal:
-        decision = transaction.call_log.requested_outcome
+        decision = transaction.run_state.requested_outcome
         if not decision.abort_reason:
             decision.abort(f"another run of this thread has spent too: {refusal}")
 
@@ -70,21 +70,21 @@ def needs_check(transaction: Transaction, *, is_own: bool) -> bool:
         transaction: The run's transaction.
         is_own: Whether the transaction ends with the run. A block around the run may still complete its work.
     """
-    call_log = transaction.call_log
+    run_state = transaction.run_state
     if transaction.next_deadline():
         # The check would look for effects that a later message may add.
         return False
-    if transaction.state.failure or transaction.saga_client.ended or call_log.requested_outcome.abort_reason:
+    if transaction.state.failure or transaction.saga_client.ended or run_state.requested_outcome.abort_reason:
         # The saga does not commit in any case.
         return False
     # Unfinished work is rolled back in any case too, if it has effects and the default ``rollback`` applies.
-    has_effects_to_undo = is_own and transaction.options.is_strict and bool(call_log.effects())
-    return not (has_effects_to_undo and why_unfinished(call_log))
+    has_effects_to_undo = is_own and transaction.options.is_strict and bool(run_state.calls.effects())
+    return not (has_effects_to_undo and why_unfinished(run_state))
 
 
 async def check_result(check: CommitCheck, state: object, transaction: Transaction, caller: WaitingCaller) -> None:
     """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
-    decision = transaction.call_log.requested_outcome
+    decision = transaction.run_state.requested_outcome
     seconds = transaction.saga_client.start.lease.total_seconds()
     report = await _report_with_reused_steps(transaction)
     run_check = partial(call_for_future, partial(check, state, report))
@@ -119,20 +119,15 @@ async def check_result(check: CommitCheck, state: object, transaction: Transacti
 async def _report_with_reused_steps(transaction: Transaction) -> SagaReport:
     """Return the saga's report, preceded by the steps of the earlier sagas whose results the run has used.
 
-    A run has such steps if it is replayed, or if it is finished after its pivot. The check has to find those effects.
+    A run has such steps if it is replayed. The check has to find those effects.
     """
     remote = transaction.saga_client
-    call_log = transaction.call_log
+    calls = transaction.calls
     report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
-    report = report.model_copy(update={"replacements": replacements_in(call_log.records)})
+    report = report.model_copy(update={"replacements": replacements_in(calls.records)})
 
-    earlier_sagas = [call_log.finishes] if call_log.finishes else []
-    for record in call_log.records:
-        is_reused = record.committed_in and not record.released
-        if is_reused and record.committed_in not in earlier_sagas:
-            earlier_sagas.append(record.committed_in)
-
-    for saga_id in earlier_sagas:
+    reused = [record.committed_in for record in calls.records if record.committed_in and not record.unclaimed]
+    for saga_id in dict.fromkeys(reused):
         earlier = await read_saga(await transaction.engine.client(), saga_id)
         report = report.model_copy(update={"steps": (*earlier.as_report().steps, *report.steps)})
     return report

@@ -22,13 +22,13 @@ from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
-from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.internals import AnyGraph, configured, with_runtime
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import branches
 from countermand.agents.langgraph.threads.previous_saga import is_open, is_over
 from countermand.agents.langgraph.threads.thread import CheckpointSagaRef, GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.transaction.message_forms import last_turn
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
@@ -221,7 +221,7 @@ class RequestDeduplicator:
         progress = await remote.progress()
         if progress is not None:
             # A task can ask again at the same checkpoint. Only its saga knows which answers it has used there.
-            earlier_answers.update(CallLog.of(progress).resumed_by)
+            earlier_answers.update(RunState.of(progress).graphs.resumed_by)
         if earlier_answers.isdisjoint(names):
             return
 

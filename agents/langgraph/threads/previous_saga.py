@@ -8,13 +8,12 @@ may have ended meanwhile::
     the saga                       the resumed run
     never began                    begins it, under the same id
     is open                        takes it over
-    has committed, or was kept     gets the results of its calls; a new call is a step of another saga
-    has stopped after its pivot    finishes the work in a second saga, and then commits both
+    has committed                  gets the results of its calls; a new call is a step of another saga
+    is kept, or past its pivot     opens it again, and takes it over
     was rolled back                raises ``SagaRolledBack``, unless the checkpoint precedes all of its calls
 
-A run's second saga has the id of the first in ``CheckpointSagaRef.finishes``. A transaction may have started a saga
-before its run begins: in a block after an effect, or with an idempotency key. ``progress()`` only reads a saga, whereas
-``resume()`` takes it over; both return None if the saga does not exist.
+A transaction may have started a saga before its run begins: in a block after an effect, or with an idempotency key.
+``progress()`` only reads a saga, whereas ``resume()`` takes it over; both return None if the saga does not exist.
 """
 
 from contextlib import suppress
@@ -24,9 +23,8 @@ from itertools import takewhile
 from langgraph.types import StateSnapshot
 
 from countermand.agents.langgraph.calls.step_call import is_for_pending
-from countermand.agents.langgraph.deduplication.across_sagas import continuation_of, report_of_run, rest_of
-from countermand.agents.langgraph.deduplication.call_log import CallLog
-from countermand.agents.langgraph.deduplication.call_record import CallRecord
+from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import (
     REMEMBERED,
     CheckpointSagaRef,
@@ -34,10 +32,11 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.audit.entries import digest
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.idempotency.requests import next_attempt
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
-from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.ids import REQUEST, RUN
 from countermand.saga.model.reports import (
     LASTING,
     UNDONE,
@@ -59,7 +58,6 @@ from countermand.saga.workflows.messages import ResumeState, TransactionResult
 from countermand.tools.adapters.saga_tool import error_in
 
 _NEW_INPUT = RollbackCause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
-_FIRST_PART_UNDONE = RollbackCause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part")
 
 
 async def awaits_provider(transaction: Transaction, state: StateSnapshot, saga_ref: CheckpointSagaRef) -> bool:
@@ -78,16 +76,13 @@ async def is_open(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool
     """Whether a transaction could continue the saga of a checkpoint."""
     if saga_ref.saga == transaction.saga_client.id or transaction.saga_client.started:
         # A transaction has one saga, so it can only continue a run that has paused within that saga.
-        return saga_ref.run in transaction.call_log.paused
+        return saga_ref.run in transaction.run_state.graphs.paused
     progress = await transaction.saga(saga_ref.saga).progress()
     return progress is not None and progress.ended is None
 
 
 async def is_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool:
     """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
-    if saga_ref.finishes:
-        # Whatever has happened to the second saga, a run from here belongs to the work of the first.
-        return False
     progress = await transaction.saga(saga_ref.saga).progress()
     if progress is None:
         return True
@@ -145,7 +140,7 @@ def _needs_notice(report: SagaReport) -> bool:
 
 
 async def _continue_or_end(transaction: Transaction, saga_ref: CheckpointSagaRef) -> list[SagaReport]:
-    """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
+    """Continue the thread's saga if it waits for a message, or else end it. Returns its report if it has ended."""
     remote = transaction.saga(saga_ref.saga)
     if saga_ref.may_stay_open and not transaction.saga_client.started and await remote.progress_if_awaiting_message():
         progress = await remote.resume(force=False)
@@ -154,18 +149,10 @@ async def _continue_or_end(transaction: Transaction, saga_ref: CheckpointSagaRef
             await _adopt(transaction, remote, progress)
             return []
 
-    reports: list[SagaReport] = []
-    while ended := await remote.end(_NEW_INPUT):
-        reports.append(ended.report)
-        transaction.earlier.inherit(ended.session)
-        if not keeps_calls(ended.report):
-            break
-        # The run of a kept saga may have been resumed in another saga, which has written no checkpoint yet.
-        remote = transaction.saga(continuation_of(remote.id))
-    if not reports:
-        # The last run had no saga, so only its saga ref says what the thread has spent and read.
-        transaction.earlier.inherit(saga_ref.earlier)
-    return reports
+    ended = await remote.end(_NEW_INPUT)
+    # If the last run had no saga, only its saga ref says what the thread has spent and read.
+    transaction.earlier.inherit(ended.session if ended else saga_ref.earlier)
+    return [ended.report] if ended else []
 
 
 # A run that is resumed.
@@ -184,7 +171,7 @@ async def resume(transaction: Transaction, origin: StartingCheckpoint) -> Checkp
     saga_ref = origin.saga_ref
     # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
     # is so for an answer which is regenerated with a new idempotency key.
-    if transaction.saga_client.started and (transaction.call_log.records or not await is_over(transaction, saga_ref)):
+    if transaction.saga_client.started and (transaction.calls.records or not await is_over(transaction, saga_ref)):
         raise CountermandError(
             "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
             "run before the block's first effect, in a block without an idempotency_key"
@@ -193,19 +180,45 @@ async def resume(transaction: Transaction, origin: StartingCheckpoint) -> Checkp
     remote = transaction.saga(saga_ref.saga)
     progress = await remote.resume(force=not origin.is_answered)
     transaction.earlier.inherit(saga_ref.earlier)
+    if progress is not None and _may_reopen(progress) and not transaction.saga_client.started:
+        if second := await _second_saga_of_0_6(transaction, remote.id):
+            return await resume(transaction, origin.with_saga_ref(saga=second, finishes=remote.id))
+        # A run that names a checkpoint of a kept or an accepted saga is a replay.
+        if not origin.is_named or (await _current_report(transaction, remote.id)).state not in LASTING:
+            await remote.reopen()
+        progress = await remote.resume(force=True)
+
     if progress is None:
         return await _resume_without_saga(transaction, origin)
-    if progress.ended is None:
-        await _resume_open(transaction, saga_ref, remote, progress)
-        return saga_ref
-    return await _resume_ended(transaction, origin, progress, progress.ended)
+    if progress.ended is not None:
+        return await _resume_ended(transaction, origin, progress, progress.ended)
+    await _adopt(transaction, remote, progress)
+    if not progress.paused:
+        # An earlier resume has crashed before it could tell which of the paused tasks have continued.
+        transaction.run_state.unfinished.dismiss_waiting(saga_ref.run)
+    return saga_ref
+
+
+def _may_reopen(progress: ResumeState) -> bool:
+    """Whether a saga has ended so that its run can continue in it: it was kept, or has stopped after its pivot."""
+    if progress.ended is None or _has_dropped_calls(progress):
+        return False
+    return can_go_forward(progress.ended.report) or keeps_calls(progress.ended.report)
+
+
+async def _second_saga_of_0_6(transaction: Transaction, saga_id: str) -> str | None:
+    """The saga in which release 0.6 has resumed a stopped run, if it has. That one knows all the run's calls."""
+    for second in (f"{saga_id}-rest", f"{RUN}{digest(saga_id)[-32:]}"):
+        if await transaction.saga(second).progress() is not None:
+            return second
+    return None
 
 
 async def _resume_without_saga(transaction: Transaction, origin: StartingCheckpoint) -> CheckpointSagaRef:
     """Resume a run whose saga Temporal does not have: the run had no step, or its history was deleted."""
     saga_ref = origin.saga_ref
     if saga_ref.finishes:
-        # The run was to finish a stopped saga, and had no step. So this run tries to finish that saga again.
+        # The second saga of 0.6 had no step.
         return await resume(transaction, origin.with_saga_ref(saga=saga_ref.finishes, finishes=""))
 
     age = datetime.now(UTC) - origin.written
@@ -219,25 +232,6 @@ async def _resume_without_saga(transaction: Transaction, origin: StartingCheckpo
     return saga_ref
 
 
-async def _resume_open(
-    transaction: Transaction, saga_ref: CheckpointSagaRef, remote: SagaClient, progress: ResumeState
-) -> None:
-    """Take over an open saga. Raises ``SagaRolledBack`` if it was to finish a saga that has been undone since."""
-    if saga_ref.finishes:
-        first_part = await _current_report(transaction, saga_ref.finishes)
-        is_intact = first_part.state is SagaState.COMMITTED or can_go_forward(first_part)
-        if not is_intact:
-            # This run holds the lease now, and so need not wait for it.
-            remote.mark_started()
-            await remote.end(_FIRST_PART_UNDONE)
-            raise SagaRolledBack(await report_of_run(await transaction.engine.client(), saga_ref.finishes))
-
-    await _adopt(transaction, remote, progress)
-    if not progress.paused:
-        # An earlier resume has crashed before it could tell which of the paused tasks have continued.
-        transaction.call_log.unfinished.dismiss_waiting(saga_ref.run)
-
-
 async def _resume_ended(
     transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, ended: TransactionResult
 ) -> CheckpointSagaRef:
@@ -249,17 +243,12 @@ async def _resume_ended(
 
     if report.state in LASTING and not _has_dropped_calls(progress):
         transaction.earlier.inherit(ended.session)
-        origin = origin.with_saga_ref(committed=without_repeats(*saga_ref.committed, saga_ref.saga))
-        # A saga that an operator has accepted is like a kept one: its calls stay, and its run has not finished.
-        is_kept = ended.report.state is not SagaState.COMMITTED
-        return await _reuse_calls(transaction, origin, progress, ended, is_kept=is_kept)
-
-    if can_go_forward(report) and _can_be_finished(progress):
-        return await _go_forward(transaction, origin, progress, ended)
+        transaction.run_state.load_for_replay(progress, saga_ref.saga)
+        return saga_ref.model_copy(update={"committed": without_repeats(*saga_ref.committed, saga_ref.saga)})
 
     if saga_ref.finishes:
-        # The second saga has failed too. The run can't start over, since the first has passed its pivot.
-        raise SagaRolledBack(await report_of_run(await transaction.engine.client(), saga_ref.finishes))
+        # The run can't start over, since the effects of its first saga remain.
+        raise SagaRolledBack(await _current_report(transaction, saga_ref.finishes))
 
     if undid_nothing(report) or _precedes_calls(origin, progress):
         await _start_over(transaction, saga_ref)
@@ -283,53 +272,6 @@ def _may_have_changed(report: SagaReport) -> bool:
     return report.state is SagaState.NEEDS_ATTENTION and not was_restored
 
 
-async def _reuse_calls(
-    transaction: Transaction,
-    origin: StartingCheckpoint,
-    progress: ResumeState,
-    ended: TransactionResult,
-    *,
-    is_kept: bool,
-) -> CheckpointSagaRef:
-    """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
-    saga_ref = origin.saga_ref
-    continuation = transaction.saga(continuation_of(saga_ref.saga))
-    if is_kept and await continuation.progress() is not None:
-        # An earlier resume has begun that other saga already.
-        return await resume(transaction, origin.with_saga_ref(saga=continuation.id))
-
-    if is_kept and not origin.is_named:
-        # The run continues where it has stopped. One that names its checkpoint is a replay.
-        if not transaction.saga_client.started:
-            transaction.switch_to(continuation)
-        transaction.call_log.continue_kept(progress, ended)
-        transaction.call_log.unfinished.dismiss_waiting(saga_ref.run)
-    else:
-        transaction.call_log.load(progress, committed_in=saga_ref.saga)
-
-    if saga_ref.finishes:
-        # Its process may have died between the two commits.
-        await transaction.saga(saga_ref.finishes).finish_by(saga_ref.saga)
-    return saga_ref
-
-
-async def _go_forward(
-    transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, ended: TransactionResult
-) -> CheckpointSagaRef:
-    """Let a second saga do the rest of a run that has stopped after its pivot, and so can't be rolled back."""
-    saga_ref = origin.saga_ref
-    # Its id is derived from the first saga's, so that runs which resume at the same time share their calls.
-    rest = transaction.saga(rest_of(saga_ref.saga))
-    if await rest.progress() is not None:
-        return await resume(transaction, origin.with_saga_ref(saga=rest.id, finishes=saga_ref.saga))
-
-    transaction.switch_to(rest)
-    transaction.earlier.finish_run_of(ended)
-    transaction.call_log.load(progress, finishes=saga_ref.saga)
-    transaction.continue_for(progress.principal)
-    return saga_ref.model_copy(update={"unresolved": without_repeats(*saga_ref.unresolved, saga_ref.saga)})
-
-
 async def _start_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> None:
     """Let a run begin another saga. If the last one had a key, a later delivery of that request must find this one."""
     if not saga_ref.saga.startswith(REQUEST) or transaction.saga_client.started:
@@ -343,7 +285,7 @@ async def _adopt(transaction: Transaction, remote: SagaClient, progress: ResumeS
     """Make an open saga the transaction's, with its calls and its principal, and keep its lease from now on."""
     transaction.switch_to(remote)
     remote.mark_started()
-    transaction.call_log.load(progress)
+    transaction.run_state.load(progress)
     # If the run was cancelled meanwhile, the lease has to run out.
     if not transaction.is_finished:
         await remote.hold()
@@ -356,31 +298,19 @@ async def _current_report(transaction: Transaction, saga_id: str) -> SagaReport:
 
 
 def _has_dropped_calls(progress: ResumeState) -> bool:
-    """Whether a kept saga dropped a queued call. The graph assumes that the call was made, and would not repeat it."""
-    if progress.ended is None or not keeps_calls(progress.ended.report):
+    """Whether a stopped saga has dropped a queued call. The graph takes that call for made, and would not repeat it."""
+    if progress.ended is None or progress.ended.report.state is SagaState.COMMITTED:
         return False
-    queued = [
-        record for record in CallLog.of(progress).records if record.traits.uses_outbox and not record.committed_in
-    ]
-    return any(record.identity not in progress.done and not record.refusal for record in queued)
-
-
-def _can_be_finished(progress: ResumeState) -> bool:
-    """Whether a second saga can finish a stopped run. Not if a queued call was dropped, which it counts as made."""
-    call_log = CallLog.of(progress)
-    if call_log.finishes:
-        # This saga is itself the second part of a run, and a run has at most two.
-        return False
-    return all(record.identity in progress.done or record.committed_in for record in call_log.effects())
+    queued = [record for record in RunState.of(progress).calls.records if record.traits.uses_outbox]
+    return any(
+        not (record.identity in progress.done or record.committed_in or (record.refusal and not record.done))
+        for record in queued
+    )
 
 
 def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
     """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
     if progress.ended is None or progress.ended.report.state is not SagaState.COMPENSATED:
-        return False
-    call_log = CallLog.of(progress)
-    if call_log.kept_calls:
-        # The run also has the calls of an earlier, kept saga. A run that starts over would not know of those.
         return False
     # A checkpoint also holds the results of the next superstep's finished tasks.
     last_known_step = origin.step + 1 + origin.edits
@@ -392,4 +322,4 @@ def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
         outermost = record.position[0]
         return outermost.graph == origin.saga_ref.run and outermost.step > last_known_step
 
-    return all(map(is_later, call_log.records))
+    return all(map(is_later, RunState.of(progress).calls.records))

@@ -13,27 +13,27 @@ call needs an approval.
 
 from langchain_core.runnables import RunnableConfig
 
-from countermand.agents.langgraph.deduplication.across_sagas import ResidualEffects
-from countermand.agents.langgraph.deduplication.call_log import CallLog
-from countermand.agents.langgraph.deduplication.call_record import CallRecord
 from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.tool_arguments import changed_parameters
 from countermand.agents.langgraph.transaction.commit import KEEP_NODES
+from countermand.agents.langgraph.transaction.earlier_sagas import ResidualEffects
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import IncompatibleRelease
 from countermand.tools import name_index
 
 
 async def check_release(
-    thread: GraphThread, at: RunnableConfig, call_log: CallLog, tools: GraphTools, caller: WaitingCaller
+    thread: GraphThread, at: RunnableConfig, run_state: RunState, tools: GraphTools, caller: WaitingCaller
 ) -> None:
     """Raise ``IncompatibleRelease`` if this code lacks a node that a checkpoint waits for, or a tool of its run.
 
     Args:
         thread: The run's thread, with the graph as this code defines it.
         at: The checkpoint from which the run would continue.
-        call_log: The calls that the run has made, or waits to make.
+        run_state: Has the calls that the run has made, or waits to make.
         tools: Those of the graph.
         caller: Uses the checkpointer.
     """
@@ -42,15 +42,15 @@ async def check_release(
             f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
             f"resumed: {KEEP_NODES}"
         )
-    check_tools(call_log, tools)
+    check_tools(run_state, tools)
 
 
-def check_tools(call_log: CallLog, tools: GraphTools) -> None:
+def check_tools(run_state: RunState, tools: GraphTools) -> None:
     """Raise ``IncompatibleRelease`` if this code lacks a tool of an open saga, or has changed its parameters."""
-    counted = [call for call in call_log.records if call.depends_on_release]
+    counted = [call for call in run_state.calls.records if call.depends_on_release]
     begun = [call for call in counted if call.done or call.approval.request is not None]
     called = [call.tool for call in begun]
-    for name in (*called, *call_log.unfinished.asked_tools):
+    for name in (*called, *run_state.unfinished.asked_tools):
         if not tools.is_known(name):
             raise IncompatibleRelease(
                 f"the run depends on the tool {name!r}, which this process has not declared, so it was not "
@@ -65,9 +65,9 @@ def check_tools(call_log: CallLog, tools: GraphTools) -> None:
             )
 
 
-def ask_for_changed_tools(residuals: ResidualEffects, call_log: CallLog, tools: GraphTools) -> None:
+def ask_for_changed_tools(residuals: ResidualEffects, run_state: RunState, tools: GraphTools) -> None:
     """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
-    for call in call_log.records:
+    for call in run_state.calls.records:
         is_earlier_effect = call.committed_in and call.depends_on_release
         if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call, tools)):
             residuals.tools.add(call.tool)

@@ -15,19 +15,25 @@ or if a slow run's claim expires, the saga's lease still lets only one run make 
 """
 
 import uuid
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Self, cast
+from typing import Any, cast
 
-from langgraph.checkpoint.base import PendingWrite
 from langgraph.types import Command
 
 from countermand.agents.langgraph.approvals import asks_for_consent
-from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.internals import names_interrupts
+from countermand.agents.langgraph.threads.claim_log import (
+    CLAIM,
+    RELEASE,
+    ClaimRecord,
+    ClaimReleaseRecord,
+    ResumeClaimLog,
+)
 from countermand.agents.langgraph.threads.idempotent_requests import input_digest
 from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
@@ -35,83 +41,6 @@ from countermand.saga.model.errors import AnswerConflict, CountermandError, Noth
 from countermand.saga.model.reports import SagaState, undid_nothing
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.workflows.lease import TAKEOVER_AFTER
-
-# The channels of the writes. LangGraph ignores them, since they belong to none of its tasks.
-_CLAIM = "countermand_claim"
-_RELEASE = "countermand_release"
-
-
-class _ClaimRecord(FrozenModel):
-    """A run has begun to act on some answers.
-
-    Attributes:
-        number: Counts the claims of a checkpoint, from 1.
-        owner: Identifies the run.
-        answers: The digest of each answer, by the id of its interrupt.
-        saga: The saga of the run that has asked; empty if 0.6 has written the claim.
-    """
-
-    number: int
-    owner: str
-    created: datetime
-    answers: dict[str, str]
-    saga: str = ""
-
-
-class _ClaimReleaseRecord(FrozenModel):
-    """The run of a claim has ended or paused.
-
-    Attributes:
-        number: That of the claim.
-        reopened: The interrupts that take a new answer, because the run has raised them or has not used their answers.
-        failed: Whether the run has ended with an error.
-    """
-
-    number: int
-    reopened: tuple[str, ...]
-    failed: bool
-
-
-@dataclass(frozen=True)
-class _ResumeClaimLog:
-    """The claims of one checkpoint, the oldest first, and their releases."""
-
-    claims: Sequence[_ClaimRecord] = ()
-    releases: Sequence[_ClaimReleaseRecord] = ()
-
-    @classmethod
-    def of(cls, writes: Sequence[PendingWrite]) -> Self:
-        claims = [_ClaimRecord.model_validate_json(value) for _, channel, value in writes if channel == _CLAIM]
-        releases = [
-            _ClaimReleaseRecord.model_validate_json(value) for _, channel, value in writes if channel == _RELEASE
-        ]
-        return cls(sorted(claims, key=lambda claim: claim.number), releases)
-
-    def accepted(self) -> dict[str, str]:
-        """The digest of the answer that each interrupt has."""
-        answers: dict[str, str] = {}
-        for claim in self.claims:
-            answers.update(claim.answers)
-            for release in self._releases_of(claim):
-                for interrupt_id in release.reopened:
-                    answers.pop(interrupt_id, None)
-        return answers
-
-    @property
-    def open_claim(self) -> _ClaimRecord | None:
-        """The last claim, unless it is released."""
-        if self.claims and not self._releases_of(self.claims[-1]):
-            return self.claims[-1]
-        return None
-
-    @property
-    def has_succeeded(self) -> bool:
-        """Whether the run of the last claim has ended or paused without an error."""
-        releases = self._releases_of(self.claims[-1]) if self.claims else []
-        return bool(releases) and not any(release.failed for release in releases)
-
-    def _releases_of(self, claim: _ClaimRecord) -> list[_ClaimReleaseRecord]:
-        return [release for release in self.releases if release.number == claim.number]
 
 
 class ResumeClaim:
@@ -167,7 +96,7 @@ class ResumeClaim:
         pending = {interrupt.id for interrupt in origin.interrupts}
         self.left_unanswered = pending - self._answers.keys()
         is_late = self._answers.keys().isdisjoint({*pending, _id_of_breakpoint(origin)})
-        log = await self._find_log(origin, caller) if is_late else _ResumeClaimLog.of(origin.writes)
+        log = await self._find_log(origin, caller) if is_late else ResumeClaimLog.of(origin.writes)
         digests = await caller.call(self._digests, None)
         self._check_against(log, digests)
 
@@ -206,9 +135,9 @@ class ResumeClaim:
             reopened.add(self._breakpoint_id)
         if not used:
             reopened.update(self._answers.keys() - self._duplicates)
-        record = _ClaimReleaseRecord(number=self._number, reopened=tuple(reopened), failed=failed)
+        record = ClaimReleaseRecord(number=self._number, reopened=tuple(reopened), failed=failed)
         try:
-            await self._write(self.checkpoint, uuid.uuid4(), _RELEASE, record, caller)
+            await self._write(self.checkpoint, uuid.uuid4(), RELEASE, record, caller)
         except Exception as problem:  # noqa: BLE001 - the claim expires, and the run's outcome must reach its caller
             logger.info("a run could not release its claim on thread %s: %r", self._thread.id, problem)
 
@@ -246,17 +175,17 @@ class ResumeClaim:
 
     def _inherit_last_claim(self, origin: StartingCheckpoint) -> None:
         """Let a run without answers release the last claim, as ``invoke(None)`` must after that run has crashed."""
-        claims = _ResumeClaimLog.of(origin.writes).claims
+        claims = ResumeClaimLog.of(origin.writes).claims
         if claims:
             self.checkpoint = origin.checkpoint_id
             self._number = claims[-1].number
 
-    async def _logs(self, origin: StartingCheckpoint, caller: WaitingCaller) -> list[_ResumeClaimLog]:
+    async def _logs(self, origin: StartingCheckpoint, caller: WaitingCaller) -> list[ResumeClaimLog]:
         """Read the logs of the checkpoints at which the thread's run was answered, the newest first."""
         earlier = [await self._read(checkpoint, caller) for checkpoint in reversed(origin.saga_ref.answered_at)]
-        return [log for log in (_ResumeClaimLog.of(origin.writes), *earlier) if log.claims]
+        return [log for log in (ResumeClaimLog.of(origin.writes), *earlier) if log.claims]
 
-    async def _find_log(self, origin: StartingCheckpoint, caller: WaitingCaller) -> _ResumeClaimLog:
+    async def _find_log(self, origin: StartingCheckpoint, caller: WaitingCaller) -> ResumeClaimLog:
         """Find the log with the earlier answers to the input's interrupts. Raises ``NothingToResume``."""
         for log in await self._logs(origin, caller):
             if any(claim.answers.keys() & self._answers.keys() for claim in log.claims):
@@ -274,7 +203,7 @@ class ResumeClaim:
             for interrupt_id, answer in self._answers.items()
         }
 
-    def _check_against(self, log: _ResumeClaimLog, digests: dict[str, str]) -> None:
+    def _check_against(self, log: ResumeClaimLog, digests: dict[str, str]) -> None:
         """Record which answers are duplicates. Raises ``AnswerConflict`` or ``RunInProgress``."""
         others = replace(log, claims=[claim for claim in log.claims if claim.owner != self._owner])
         accepted = others.accepted()
@@ -289,7 +218,7 @@ class ResumeClaim:
             raise RunInProgress
 
     async def _first_outcome(
-        self, origin: StartingCheckpoint, log: _ResumeClaimLog, caller: WaitingCaller, *, has_sagas: bool
+        self, origin: StartingCheckpoint, log: ResumeClaimLog, caller: WaitingCaller, *, has_sagas: bool
     ) -> OriginalRequestOutcome | None:
         """The outcome of the run that had the same answers; None if it has failed or died, and is to be continued."""
         key = min(self._answers)
@@ -309,12 +238,12 @@ class ResumeClaim:
 
     async def _write_claim(self, origin: StartingCheckpoint, digests: dict[str, str], caller: WaitingCaller) -> None:
         """Append a claim to the origin's log. Raises ``RunInProgress`` if another run was faster."""
-        number = len(_ResumeClaimLog.of(origin.writes).claims) + 1
-        claim = _ClaimRecord(
+        number = len(ResumeClaimLog.of(origin.writes).claims) + 1
+        claim = ClaimRecord(
             number=number, owner=self._owner, created=datetime.now(UTC), answers=digests, saga=origin.saga_ref.saga
         )
-        task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{_CLAIM} {number}")
-        await self._write(origin.checkpoint_id, task_id, _CLAIM, claim, caller)
+        task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{CLAIM} {number}")
+        await self._write(origin.checkpoint_id, task_id, CLAIM, claim, caller)
 
         stored = await self._read(origin.checkpoint_id, caller)
         if any(other.number == number and other.owner != self._owner for other in stored.claims):
@@ -323,9 +252,9 @@ class ResumeClaim:
         self.checkpoint = origin.checkpoint_id
         self._number = number
 
-    async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> _ResumeClaimLog:
+    async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> ResumeClaimLog:
         saved = await self._thread.read(self._thread.at(checkpoint_id=checkpoint_id), caller)
-        return _ResumeClaimLog.of(saved.pending_writes or []) if saved else _ResumeClaimLog()
+        return ResumeClaimLog.of(saved.pending_writes or []) if saved else ResumeClaimLog()
 
     async def _write(
         self, checkpoint_id: str, task_id: uuid.UUID, channel: str, record: FrozenModel, caller: WaitingCaller

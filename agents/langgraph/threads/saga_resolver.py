@@ -26,7 +26,6 @@ from langgraph.types import Command, Interrupt
 
 from countermand.agents.langgraph.approvals import addressed, decisions_in, is_approval, is_text_approval
 from countermand.agents.langgraph.builtin_tools import takes_while_pending
-from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.internals import (
     LENIENT_RESUME,
     configured,
@@ -34,6 +33,7 @@ from countermand.agents.langgraph.internals import (
     with_first_write,
     without_stale_resume_values,
 )
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
@@ -205,7 +205,7 @@ class SagaResolver:
         await self._taint_store.load_taint(caller)
         await self._report_end_to_thread(origin, fork, caller)
 
-        transaction.call_log.resumed_by.extend(self._deduplicator.resumed_by)
+        transaction.run_state.graphs.resumed_by.extend(self._deduplicator.resumed_by)
         saga_ref = self._next_saga_ref(before, fork)
         self.attach_saga_ref(saga_ref)
         transaction.check_open()
@@ -332,7 +332,8 @@ class SagaResolver:
         if await self._denies_open_call(origin.saga_ref, caller):
             # The saga continues, so that it counts the denial as a refusal. But new input drops the paused tasks.
             saga_ref = await self._continue(origin, caller)
-            transaction.call_log.abandon_after(saga_ref.run, origin.step)
+            transaction.run_state.unfinished.dismiss_waiting(saga_ref.run)
+            transaction.calls.go_back((), saga_ref.run, origin.step + 1)
             return saga_ref
 
         if origin.saga_ref.saga == transaction.saga_client.id:
@@ -365,11 +366,11 @@ class SagaResolver:
 
     def _abandon_if_paused(self, run: str) -> None:
         """Count a paused run as failed, since new input drops its tasks. A later run has to repeat its effects."""
-        call_log = self._transaction.call_log
-        if run in call_log.paused:
-            call_log.paused.remove(run)
-            call_log.unfinished.dismiss_waiting(run)
-            call_log.set_failed((), run, failed=True)
+        run_state = self._transaction.run_state
+        if run in run_state.graphs.paused:
+            run_state.graphs.paused.remove(run)
+            run_state.unfinished.dismiss_waiting(run)
+            run_state.calls.graph_failed((), run)
 
     async def _end_last_saga(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
         """End the thread's last saga, and add notices of what was undone. Returns the updated saga ref."""
@@ -382,7 +383,7 @@ class SagaResolver:
             progress = await transaction.saga(origin.saga_ref.saga).progress_if_awaiting_message()
             if progress is not None:
                 # The run continues that saga, whose limits would not count a call of a tool that it does not know.
-                check_tools(CallLog.of(progress), transaction.graph_tools)
+                check_tools(RunState.of(progress), transaction.graph_tools)
 
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
         for_input: list[tuple[SagaReport, str]] = []
@@ -405,7 +406,7 @@ class SagaResolver:
         await self._check_release(origin, caller)
 
         saga_ref = await self._continue(origin, caller)
-        for record in transaction.call_log.records:
+        for record in transaction.calls.records:
             record.take(decisions)
         if decisions:
             # A rejection must outlast a crash that comes before its call is sent again.
@@ -433,13 +434,13 @@ class SagaResolver:
     async def _check_release(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
         """Raise ``IncompatibleRelease`` if this code can't resume the run. Its saga has not been taken over yet."""
         transaction = self._transaction
-        call_log = transaction.call_log
+        run_state = transaction.run_state
         if origin.saga_ref.saga != transaction.saga_client.id and self._may_meet_saga:
             # The calls to check are in that saga's client state, which this transaction has not loaded yet.
             progress = await transaction.saga(origin.saga_ref.saga).progress()
             if progress is not None and progress.ended is None:
-                call_log = CallLog.of(progress)
-        await check_release(self.thread, origin.config, call_log, transaction.graph_tools, caller)
+                run_state = RunState.of(progress)
+        await check_release(self.thread, origin.config, run_state, transaction.graph_tools, caller)
 
     async def _continue(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
         """Take over the checkpoint's saga, and its run's name, by which repeated calls find their results."""
@@ -460,7 +461,7 @@ class SagaResolver:
                 # That saga has not begun. With its id, runs that resume the checkpoint at the same time share it.
                 transaction.switch_to(transaction.saga(saga_ref.saga))
                 transaction.earlier.inherit(saga_ref.earlier)
-        transaction.call_log.load_earlier_turns(origin.earlier_calls)
+        transaction.run_state.load_earlier_turns(origin.earlier_calls)
         self._tracker.completion.settled_calls = saga_ref.settled_calls
         await self._taint_store.load_ids(caller)
         return saga_ref
@@ -480,29 +481,32 @@ class SagaResolver:
                 self._configure({**LENIENT_RESUME})
 
     def _continue_after_edit(self, origin: StartingCheckpoint, run: str) -> None:
-        """Adapt the call log to the supersteps that updates have added, and that a fork will add.
+        """Adapt the table to the supersteps that updates have added, and that a fork will add.
 
         Say a call was made in superstep 3, and the application then updates the state once. LangGraph runs the call's
         node again as superstep 4, so the call's position has to move there.
         """
-        call_log = self._transaction.call_log
+        run_state = self._transaction.run_state
         is_fork = bool(self.thread.checkpoint_id)
         at_most = origin.edits + int(is_fork)
         # The first task tells the exact number. But a breakpoint or a crash may come before that task.
-        call_log.shift(run, after=origin.step, by=at_most)
+        run_state.calls.shift(run, after=origin.step, by=at_most)
         self._tracker.superstep_shift = SuperstepShift(after=origin.step, at_most=at_most)
 
-        if is_fork and self.input is None and call_log.replays:
-            # A replay of a committed saga runs the whole next superstep again. Its calls are released here, since a
-            # node that a release has renamed would not release them by starting.
-            call_log.abandon_after(run, origin.step)
+        is_replay = is_fork and self.input is None and run_state.graphs.replays
+        if is_replay:
+            # A replay of a committed saga runs the whole next superstep again. Its calls are unclaimed here, since a
+            # node that a release has renamed would not unclaim them by starting.
+            run_state.calls.go_back((), run, origin.step + 1)
 
-        # If the saga has stopped after its pivot, the update may be our own notice that these very tasks were
+        # If the saga had stopped after its pivot, the update may be our own notice that these very tasks were
         # skipped. They then still have to run before a commit.
-        was_stopped = call_log.finishes and not self._transaction.saga_client.started
-        if not (origin.is_paused_here or was_stopped):
+        was_stopped = self._transaction.saga_client.was_reopened and any(
+            each.is_pivot for each in run_state.calls.effects()
+        )
+        if is_replay or not (origin.is_paused_here or was_stopped):
             # An update has answered for the paused tasks, or a fork may never reach them.
-            call_log.unfinished.dismiss_waiting(run)
+            run_state.unfinished.dismiss_waiting(run)
 
     # What the transaction and later runs have to know.
 
@@ -542,7 +546,6 @@ class SagaResolver:
             may_stay_open=transaction.options.keep_open is not None,
             committed=without_repeats(*before.committed, *fork.committed)[-REMEMBERED:],
             unresolved=without_repeats(*before.unresolved, *left_unresolved),
-            finishes=transaction.call_log.finishes,
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             asks_if_equal=tuple(sorted({*before.asks_if_equal, *fork.calls})),
@@ -559,11 +562,11 @@ class SagaResolver:
         transaction.earlier.residual_effects.uncertain.update(
             (name_index.current_name(tool), fingerprint) for tool, fingerprint in saga_ref.asks_if_equal
         )
-        # The effects of the saga that this run finishes are its own.
-        unresolved = set(saga_ref.unresolved) - {saga_ref.finishes}
+        # A saga that this run has reopened is its own.
+        unresolved = set(saga_ref.unresolved) - {transaction.saga_client.id, saga_ref.finishes}
         if unresolved:
             await transaction.earlier.residual_effects.add(await transaction.engine.client(), unresolved)
-        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.call_log, transaction.graph_tools)
+        ask_for_changed_tools(transaction.earlier.residual_effects, transaction.run_state, transaction.graph_tools)
 
 
 def report_event(report: SagaReport) -> JsonObject:

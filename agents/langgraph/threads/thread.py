@@ -106,7 +106,7 @@ class CheckpointSagaRef(FrozenModel):
         may_stay_open: Whether the saga may wait for the thread's next message (``keep_open``).
         committed: The last committed sagas, so that the thread learns if one is revoked.
         unresolved: The sagas that are still being undone, or need an operator.
-        finishes: The saga that has stopped after its pivot, if the run takes it to the end.
+        finishes: If 0.6 has resumed the run after its pivot in a second saga, the first.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
         asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
         asks_if_equal: The tools and fingerprints of the calls on other branches whose repeats need an approval.
@@ -195,7 +195,7 @@ class StartingCheckpoint:
         has_unaddressed_resume: The starting checkpoint still has an earlier resume value without an interrupt id.
         listed: The interrupts that it lists, by task id. A task whose text approval was withdrawn has none.
         revisions: How often the saga ref was revised.
-        earlier_calls: The calls of earlier turns that the paused tasks may repeat (``CallLog.dump_for_next_turn``).
+        earlier_calls: The calls of earlier turns that the paused tasks may repeat (``RunState.dump_for_next_turn``).
         is_answered: The new run's input answers an interrupt.
     """
 
@@ -510,7 +510,6 @@ class GraphThread:
         graph.nodes = {**graph.nodes, WRITER: writer}
 
         async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
-            # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
             settings = self.settings | at.get("configurable", {}) | metadata
             config: RunnableConfig = {"configurable": settings, "metadata": {**metadata}}
             return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)

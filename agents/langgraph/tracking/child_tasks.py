@@ -18,7 +18,7 @@ Nothing has to be stored for this, so it also holds after a crash. A retry still
 without Countermand.
 
 Any other child keeps LangGraph's own number, and with it its stored result and a subagent's memory. After a failure,
-such a child may be the next piece of work, or a fallback that a resumed task no longer needs. So the call log records
+such a child may be the next piece of work, or a fallback that a resumed task no longer needs. So the saga stores
 what it was asked, and no other child gets its result::
 
                          lookup    quote(7)    interrupt()    quote(8)
@@ -31,32 +31,55 @@ One case remains. LangGraph shows a task's counters only to the callbacks of cod
 ``@task`` has no callback. So a resumed task may use stored results, fail, and be retried, all before its counters are
 found. Its first new ``@task`` then gets a wrong number, and a later resume is stopped if it may have used that number.
 
-``deduplication/call_log.py`` explains how calls are released, claimed and held.
+The table of calls knows nothing of this. It sets the calls of all children aside when their parent starts, and this
+module gives back those of each child that the parent reaches.
 """
 
 import threading
 import zlib
-from collections import defaultdict
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
-from uuid import UUID
 
 from langchain_core.messages import BaseMessage
+from langgraph.errors import GraphInterrupt
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable
-from countermand.agents.langgraph.task_positions import SERIES_LENGTH, ChildKind, ChildTaskFingerprint, ChildTaskId
+from countermand.agents.langgraph.table.call_table import Tasks
+from countermand.agents.langgraph.task_positions import ChildKind, ChildTaskId, child_of
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.model.errors import CountermandError
+
+_SERIES_LENGTH = 1_000_000
 
 _FIRST_AFTER_FAILURE = 1000
 """The series below this one are those of retries: a task's second attempt has series 1."""
 
 _UNSEEN_TASK = ChildTaskId("task", -1)
 """Stands for a failed ``@task`` whose name and input we don't know. The next ``@task`` counts as its repeat."""
+
+
+class _ChildRequest(NamedTuple):
+    """What a parent task has asked of a child.
+
+    Attributes:
+        name: The name of the ``@task`` or subgraph.
+        input: The digest of its input; empty if the child has paused, and so has no stored result.
+        after: A checksum of the parent's children that had failed by then. A resumed parent with the same checksum has
+            taken the same path.
+    """
+
+    name: str
+    input: str
+    after: int = 0
+
+
+def _series_of(child: ChildTaskId) -> int:
+    return child.number // _SERIES_LENGTH
 
 
 class _NumberedSubgraph(NamedTuple):
@@ -76,9 +99,9 @@ class ChildTaskStart(NamedTuple):
     name: str
     input: object
 
-    def request(self) -> ChildTaskFingerprint:
+    def request(self) -> _ChildRequest:
         """The name with a digest of the input. Hashing takes time, so this is only computed after a failure."""
-        return ChildTaskFingerprint(self.name, fast_digest(self.input, default=_without_id)[-12:])
+        return _ChildRequest(self.name, fast_digest(self.input, default=_without_id)[-12:])
 
 
 def _without_id(value: object) -> object:
@@ -98,9 +121,6 @@ class _ParentTaskAttempt:
         task: The parent's execution.
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
         live: The children that the attempt has reached, and that have not failed.
-        paused: The children that have raised an interrupt.
-        started_by: By the id of a LangChain run, the children that its code has started.
-        may_be_retried: The children whose interrupt the task may have caught: see ``runnable_interrupted``.
         failed: The children that have failed.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
@@ -110,9 +130,6 @@ class _ParentTaskAttempt:
     task: TaskContext
     number: int
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
-    paused: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
-    started_by: defaultdict[UUID | None, set[ChildTaskId]] = field(default_factory=lambda: defaultdict(set))
-    may_be_retried: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
@@ -130,7 +147,7 @@ class _ParentTaskAttempt:
 class ChildTaskNumbering:
     """The children of one task, over all its attempts in this process. Any thread may use it.
 
-    It assigns their numbers, and tells the call log which children the task uses and which it abandons.
+    It assigns their numbers, and tells the table of calls which children the task uses and which it abandons.
 
     Args:
         task_id: LangGraph's id of the task.
@@ -142,7 +159,9 @@ class ChildTaskNumbering:
         self._may_be_resumed = may_be_resumed
         self._task_id = task_id
         self._transaction = transaction
-        self._call_log = transaction.call_log
+        self._calls = transaction.calls
+        self._misnumbered = transaction.run_state.graphs.misnumbered
+        self._requests = transaction.run_state.graphs.requests
         # A placeholder until ``begin_attempt``.
         self._attempt = _ParentTaskAttempt(TaskContext(), number=-1)
         # The next number of each kind. It is empty until we have replaced LangGraph's counters.
@@ -164,17 +183,8 @@ class ChildTaskNumbering:
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt(kind)
 
-            if self._attempt.is_retry:
-                # A retry runs all its children again.
-                self._call_log.leave_children(task.position, lambda _: True)
-                return
-
-            # A resumed task continues the children of series 0, and reaches the others only if it fails as before.
-            self._call_log.leave_children(task.position, lambda child: not self._may_continue(child))
-            for child in self._call_log.holding_children(task.position):
-                # No callback will show that the stored result of a ``@task`` is used, so we assume that it is.
-                if child.kind == "task" and self._may_continue(child):
-                    self._reach(child)
+            # A retry runs all its children again. A resumed task reaches another series only if it fails as before.
+            self._replace(lambda child: self._attempt.is_retry or not self._may_continue(child))
 
     def number_with(self, counters: ScratchpadCounters) -> None:
         """Replace LangGraph's counters with ours, unless that is done.
@@ -192,7 +202,7 @@ class ChildTaskNumbering:
             counters.review_tasks(self._number_task)
 
             tasks_drawn = self._next["task"]
-            first_misnumbered = self._call_log.misnumbered.get(self._task_id)
+            first_misnumbered = self._misnumbered.get(self._task_id)
             if first_misnumbered is not None and tasks_drawn > first_misnumbered:
                 # LangGraph has already given out a number under which another ``@task``'s result is stored.
                 self._stop_misnumbered()
@@ -201,8 +211,8 @@ class ChildTaskNumbering:
                 # The failed attempt may have used stored results, and this one has then counted on from their numbers.
                 # It is too late for those, but the next ``@task`` can still begin a series.
                 self._suspect_numbers = set()
-                self._call_log.move_to_parent(self._attempt.task.position)
                 self._attempt.unrepeated.add(_UNSEEN_TASK)
+            self._reach_unseen_tasks(tasks_drawn)
 
     def task_started(self, child: ChildTaskId, task: TaskContext, start: ChildTaskStart) -> None:
         """Record that a ``@task`` starts."""
@@ -221,17 +231,17 @@ class ChildTaskNumbering:
             self._attempt.unrepeated.discard(child)
 
             # A retry's ``@task`` is in series 0 only if LangGraph has numbered it before we found the counters.
-            if self._suspect_numbers is not None and child.series == 0:
+            if self._suspect_numbers is not None and _series_of(child) == 0:
                 self._suspect_numbers.add(child.number)
                 self._record_misnumbered(min(self._suspect_numbers))
 
     def _record_misnumbered(self, lowest: int) -> None:
         """Record the lowest number of a retry's ``@task``s, which LangGraph assigned before we had its counters."""
         if lowest > 0:
-            self._call_log.misnumbered[self._task_id] = lowest
+            self._misnumbered[self._task_id] = lowest
             return
         # The retry has counted from 0, so the failed attempt took no number after all.
-        self._call_log.misnumbered.pop(self._task_id, None)
+        self._misnumbered.pop(self._task_id, None)
         self._attempt.unrepeated.discard(_UNSEEN_TASK)
 
     @property
@@ -251,18 +261,17 @@ class ChildTaskNumbering:
             return 0
         return drawn.number
 
+    def parent_stopped(self) -> None:
+        """Record that the task has paused or returned. Without any callback, it has used only stored results."""
+        with self._lock:
+            if not self._next:
+                self._reach_unseen_tasks(_SERIES_LENGTH)
+
     def parent_returned(self) -> None:
         """Record that the task has returned, and fail the transaction if its result may be wrong."""
-        with self._lock:
-            first_unreached = [ChildTaskId(kind, number) for kind, number in self._next.items()]
-        # Before a pause, the task may have run more children than now. Its result has nothing of those.
-        for child in first_unreached:
-            self._leave_from(child)
+        self.parent_stopped()
         attempt = self._attempt
-        self._call_log.task_finished(attempt.task.position, attempt.live.copy())
-
-        has_found_counters = bool(first_unreached)
-        if self._task_id in self._call_log.misnumbered and not has_found_counters:
+        if self._task_id in self._misnumbered and not self._next:
             # The task has used only stored results, and we can't tell whether the misnumbered one was among them.
             self._stop_misnumbered()
         if attempt.may_be_skipped & attempt.live:
@@ -276,25 +285,11 @@ class ChildTaskNumbering:
             self._attempt.failed.add(child)
             self._attempt.unrepeated.add(child)
 
-    def set_paused(self, child: ChildTaskId, *, may_be_retried: bool) -> None:
-        """Record that a child has raised an interrupt. If it ``may_be_retried``, an equal child takes its place."""
-        with self._lock:
-            self._attempt.paused.add(child)
-            if may_be_retried:
-                self._attempt.may_be_retried.add(child)
-            key = self._key_of(child)
-            if recorded := self._call_log.requests.get(key):
-                # It has no result that another child could get, so its input may differ when the task is resumed.
-                self._call_log.requests[key] = recorded._replace(input="")
-
-    def runnable_interrupted(self, run_id: UUID) -> None:
-        """Record that an interrupt has ended a runnable within the task, so that its paused children may be retried.
-
-        A paused ``@task`` alone shows no such thing. Its interrupt waits in its future, while its caller goes on and
-        may start an equal sibling.
-        """
-        with self._lock:
-            self._attempt.may_be_retried |= self._attempt.started_by[run_id]
+    def set_paused(self, child: ChildTaskId) -> None:
+        """Record that a child has no result which another could get, so its input may differ in a resumed task."""
+        key = self._key_of(child)
+        if recorded := self._requests.get(key):
+            self._requests[key] = _ChildRequest(*recorded)._replace(input="")
 
     def subgraph_started(self, number: int, *, has_memory: bool) -> None:
         """Record the first task of a subgraph, and fail the transaction if we have cut it off from its memory.
@@ -303,7 +298,7 @@ class ChildTaskNumbering:
         """
         subgraph = ChildTaskId("graph", number)
         self._attempt.may_be_skipped.discard(subgraph)
-        if has_memory and subgraph.series >= _FIRST_AFTER_FAILURE:
+        if has_memory and _series_of(subgraph) >= _FIRST_AFTER_FAILURE:
             self._stop(
                 "runs a subgraph with checkpointer=True after a failed one with the same name and input, so it would "
                 "start without its memory: run it in a node of its own"
@@ -320,7 +315,7 @@ class ChildTaskNumbering:
         has_run_such_child = self._next[kind] != 0 or any(child.kind == kind for child in self._starts)
         if not has_run_such_child:
             return 0
-        return self._attempt.number * SERIES_LENGTH
+        return self._attempt.number * _SERIES_LENGTH
 
     def _draw(self, kind: ChildKind) -> int:
         """Give out the next number of the running series."""
@@ -340,15 +335,14 @@ class ChildTaskNumbering:
     def _number(self, drawn: ChildTaskId, start: ChildTaskStart) -> int:
         """Decide the number of the child that the task is about to run: the one that was drawn, or a new one."""
         with self._lock:
-            if drawn.kind == "task" and drawn.number == self._call_log.misnumbered.get(self._task_id):
+            if self._attempt.task.pause is not None:
+                # A call waits, as for an approval, so the task will run again. This child may be the retry of code that
+                # has taken the pause for an error. If it is a sibling, it loses nothing by starting later.
+                raise GraphInterrupt(self._attempt.task.pause)
+            if drawn.kind == "task" and drawn.number == self._misnumbered.get(self._task_id):
                 # Another ``@task``'s result is stored under this number.
                 self._attempt.unrepeated.add(_UNSEEN_TASK)
-            for paused in self._repeated_by(start, drawn.kind, self._attempt.paused & self._attempt.may_be_retried):
-                # The code has caught the interrupt and tries the child again, as ``with_retry()`` does by default.
-                self._abandon_paused(paused)
-
-            repeats_failed_child = bool(self._repeated_by(start, drawn.kind, self._attempt.unrepeated))
-            needs_series = repeats_failed_child or self._is_for_another(drawn, start)
+            needs_series = self._repeats_failed_child(drawn.kind, start) or self._is_for_another(drawn, start)
             child = self._begin_series(drawn) if needs_series else drawn
             self._child_starts(child, start)
             return child.number
@@ -359,27 +353,24 @@ class ChildTaskNumbering:
         self._starts[child] = start
         if attempt.failed:
             # It may be a fallback. A resumed task that does not fail must not give its result to another child.
-            self._call_log.requests[self._key_of(child)] = start.request()._replace(after=attempt.failures_checksum)
-            self._call_log.fallbacks.add((attempt.task.position, child))
+            self._requests[self._key_of(child)] = start.request()._replace(after=attempt.failures_checksum)
+            self._calls.share(self._within(lambda other: other not in attempt.live), attempt.task.position)
 
         if child.kind == "graph":
             _last_subgraph.set(_NumberedSubgraph(self, child.number))
             # In a resumed run, a subgraph may rightly run no node, because its result is stored.
-            if attempt.is_retry and child.series == 0 and not self._may_be_resumed:
+            if attempt.is_retry and _series_of(child) == 0 and not self._may_be_resumed:
                 attempt.may_be_skipped.add(child)
 
         # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
-        attempt.started_by[running_runnable()].add(child)
-        self._reach(child)
+        attempt.live.add(child)
+        self._reach(lambda other: other == child)
 
-    def _repeated_by(self, start: ChildTaskStart, kind: ChildKind, earlier: set[ChildTaskId]) -> list[ChildTaskId]:
-        """The ``earlier`` children that a new one repeats: they had its kind, name and input, or we don't know."""
-        return [
-            child
-            for child in earlier
-            if child.kind == kind and self._starts.get(child, start).request() == start.request()
-        ]
+    def _repeats_failed_child(self, kind: ChildKind, start: ChildTaskStart) -> bool:
+        """Whether a failed child had the kind, name and input of a new one, or we don't know."""
+        failed = [child for child in self._attempt.unrepeated if child.kind == kind]
+        return any(self._starts.get(child, start).request() == start.request() for child in failed)
 
     def _is_for_another(self, drawn: ChildTaskId, start: ChildTaskStart) -> bool:
         """Whether the drawn number has the stored result of another child, such as a fallback that is no longer needed.
@@ -387,10 +378,11 @@ class ChildTaskNumbering:
         That can happen if the task had other failures before its pause than it has now. If the names differ, the new
         child is clearly another one. If only the inputs differ, we can't tell, and fail the transaction.
         """
-        recorded = self._call_log.requests.get(self._key_of(drawn))
-        if recorded is None:
+        stored = self._requests.get(self._key_of(drawn))
+        if stored is None:
             # No child has had this number after a failure.
             return False
+        recorded = _ChildRequest(*stored)
         if recorded.after == self._attempt.failures_checksum:
             # The same children have failed as before the pause, so the task is on the same path.
             return False
@@ -414,35 +406,48 @@ class ChildTaskNumbering:
         # With the unused number in its name, a series also tells how many children had begun before the failure.
         name = repr([unused, *sorted(failures)])
         series = _FIRST_AFTER_FAILURE + zlib.crc32(name.encode())
-        first = series * SERIES_LENGTH
+        first = series * _SERIES_LENGTH
 
         # The children keep their offsets in the new series.
-        self._next[kind] = first + self._next[kind] % SERIES_LENGTH
+        self._next[kind] = first + self._next[kind] % _SERIES_LENGTH
         self._attempt.unrepeated -= failures
         # Before a pause, the task may have continued from here without this failure.
-        self._leave_from(unused)
-        return ChildTaskId(kind, first + unused.offset)
+        offset = unused.number % _SERIES_LENGTH
+        self._replace(lambda child: child.kind == kind and child.number % _SERIES_LENGTH >= offset)
+        return ChildTaskId(kind, first + offset)
 
     def _key_of(self, child: ChildTaskId) -> str:
-        """A child's key in the call log's ``requests``."""
+        """A child's key among the stored requests."""
         return f"{self._task_id} {child.kind} {child.number}"
 
-    # Updating the call log.
+    # Updating the table of calls.
 
     def _may_continue(self, child: ChildTaskId) -> bool:
         """Whether a resumed task reaches a child if nothing fails: one in series 0, before any misnumbered task."""
-        if child.kind == "task" and self._task_id in self._call_log.misnumbered:
-            return child.number < self._call_log.misnumbered[self._task_id]
-        return child.number < SERIES_LENGTH
+        if child.kind == "task" and self._task_id in self._misnumbered:
+            return child.number < self._misnumbered[self._task_id]
+        return child.number < _SERIES_LENGTH
 
-    def _reach(self, child: ChildTaskId) -> None:
-        """Record that the task runs a child or uses its stored result, so that the child claims its earlier calls."""
-        task = self._attempt.task
-        self._attempt.live.add(child)
-        if task.is_left_over:
-            # No code will use this task's result, so its children must not take calls away from a retry.
-            return
-        claimed_twice = self._call_log.child_reached(task.position, child)
+    def _within(self, is_chosen: Callable[[ChildTaskId], bool]) -> Tasks:
+        """Choose the tasks within some of the children."""
+        parent = self._attempt.task.position
+        return lambda position: (child := child_of(parent, position)) is not None and is_chosen(child)
+
+    def _replace(self, is_left: Callable[[ChildTaskId], bool]) -> None:
+        """Let other children take the calls of some that the task will not continue, and finish their work."""
+        parent = self._attempt.task.position
+        self._calls.share(self._within(is_left), parent, are_replaced=True)
+        self._transaction.run_state.unfinished.leave_children(parent, is_left)
+
+    def _reach_unseen_tasks(self, count: int) -> None:
+        """Reach the first ``@task``s. No callback shows that LangGraph has given a resumed task their results."""
+        if not self._attempt.is_retry:
+            self._reach(lambda child: child.kind == "task" and child.number < count and self._may_continue(child))
+
+    def _reach(self, is_reached: Callable[[ChildTaskId], bool]) -> None:
+        """Give back the calls of the children that the task runs, or whose stored results it uses."""
+        # No code will use the result of a left-over task, so its children must not take calls away from a retry.
+        claimed_twice = None if self._attempt.task.is_left_over else self._calls.give_back(self._within(is_reached))
         if claimed_twice:
             self._transaction.fail(
                 CountermandError(
@@ -451,26 +456,18 @@ class ChildTaskNumbering:
                 )
             )
 
-    def _leave_from(self, first: ChildTaskId) -> None:
-        """Release the calls of the children of one kind from the offset of ``first`` on, in any series."""
-        position = self._attempt.task.position
-        self._call_log.leave_children(position, lambda child: child.kind == first.kind and child.offset >= first.offset)
-
-    def _abandon_paused(self, child: ChildTaskId) -> None:
-        """Treat a paused child as failed, and release its calls, because its parent runs it again without a pause."""
-        self._attempt.paused.discard(child)
-        self._fail_from_outside(child)
-        self._call_log.leave_children(self._attempt.task.position, lambda other: other == child)
-
     def _fail_from_outside(self, child: ChildTaskId) -> None:
         """Record that a runnable or a tool has failed after it has run a child. Its retry runs the child again."""
         with self._lock:
+            if child in self._abandoned:
+                return
             self._abandoned.add(child)
             if execution := self._executions.get(child):
                 # A ``@task`` keeps running after its caller has failed. Its further calls are then refused.
                 execution.has_failed = True
         self.set_failed(child)
-        self._call_log.child_failed(self._attempt.task.position, child)
+        self._calls.code_failed(self._within(lambda other: other == child))
+        self._transaction.run_state.unfinished.leave_children(self._attempt.task.position, lambda other: other == child)
 
     def _stop_misnumbered(self) -> None:
         self._stop(

@@ -12,14 +12,18 @@ normally, and the graph acted on that response. These agents are not, although t
 
 A tool with ``return_direct``, a structured response and a handoff are normal ends: the model has chosen them.
 
+A model's call was made if a row has its id or its arguments, or if the task that has answered it has called its tool.
+
 An early end is recorded as an ``EarlyStop``, and a call with an effect that never reaches its tool as a refusal. By
 default, either one prevents the commit. Any tool without a declared effect counts as a read. A tool that does not exist
 may stand for an effect, so its call is a refusal too, until the model passes the same values to one that does.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import takewhile
 from typing import Any, Literal, cast
 
@@ -27,10 +31,17 @@ from langchain_core.messages import AIMessage, ToolCall, ToolMessage
 from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.langgraph.deduplication.call_record import CallRecord, fingerprint_of
-from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE, is_for_unknown_tool
-from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition, is_below
+from countermand.agents.langgraph.table.rows import CallRecord, fingerprint_of
+from countermand.agents.langgraph.table.unfinished_work import AgentId, EarlyStop
+from countermand.agents.langgraph.task_positions import (
+    PositionSegment,
+    TaskPosition,
+    graph_of,
+    is_below,
+    is_within,
+    node_of,
+)
 from countermand.agents.langgraph.tool_arguments import without_defaults
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
@@ -57,7 +68,7 @@ class TrackedGraphRun:
         last_response: The last response of a model in the graph.
         messages: The messages of its state, as its last task received them.
         step: Its current superstep.
-        refusals_in_prompt: The identities of the refused calls whose answers were in its last prompt.
+        started: When its first task has started.
         may_continue: Whether its refusals roll nothing back, because of a ``rollback`` option.
     """
 
@@ -72,8 +83,12 @@ class TrackedGraphRun:
     last_response: AIMessage | None = None
     messages: Sequence[object] = ()
     step: int = 0
-    refusals_in_prompt: Collection[str] = ()
+    started: datetime = field(default_factory=partial(datetime.now, UTC))
     may_continue: bool = False
+
+    def position_at(self, step: int) -> TaskPosition:
+        """A position for what happens in a superstep, but in none of its tasks."""
+        return (*self.parent, PositionSegment(self.name, step, "blocked"))
 
 
 @dataclass(frozen=True)
@@ -92,8 +107,9 @@ class _RequestedToolCall:
 
     Attributes:
         agent_node: None if only a graph's state has shown the call.
-        progress: The state of the call, if its tool has no effect. The call log tracks all other calls.
+        progress: The state of the call, if its tool has no effect. The table of calls has all others.
         is_edited: Whether its tool received different arguments after the run was paused for a review.
+        seen: When this run has first seen it.
     """
 
     call: ToolCall
@@ -101,6 +117,7 @@ class _RequestedToolCall:
     agent_node: AgentNode | None = None
     progress: Literal["asked", "made", "failed"] = "asked"
     is_edited: bool = False
+    seen: datetime = field(default_factory=partial(datetime.now, UTC))
 
 
 _CallKey = tuple[str, str | None]
@@ -108,7 +125,7 @@ _CallKey = tuple[str, str | None]
 
 
 class CompletionTracker:
-    """Records in the call log which agents stop early, and which calls never reach their tools.
+    """Records which agents stop early, and which calls never reach their tools.
 
     Attributes:
         continues: Whether the run continues from a checkpoint, and not from new input.
@@ -123,7 +140,8 @@ class CompletionTracker:
         self.begins_turn = False
         self.settled_calls: Collection[str | None] = ()
         self._transaction = transaction
-        self._call_log = transaction.call_log
+        self._calls = transaction.calls
+        self._unfinished = transaction.run_state.unfinished
         self._tools = transaction.graph_tools
         self._may_end_early = may_end_early
         self._counts_as_read = counts_as_read
@@ -136,29 +154,50 @@ class CompletionTracker:
     def model_asked(self, agent_node: AgentNode, prompt: Sequence[object]) -> None:
         """Record a prompt, which may have messages that no state has.
 
-        Say a subagent has stopped early after it booked a flight, so that the booking is released. If its parent runs
+        Say a subagent has stopped early after it booked a flight, so that the booking is unclaimed. If its parent runs
         it again with the booking's result in the prompt, the subagent knows of the flight, and need not repeat it.
         """
         graph = agent_node.graph
+        # If a node runs the agent's whole loop, only the prompt shows the answers that it has written.
+        self._match_answers(prompt, node_of(agent_node.position))
         self.read(prompt, graph, graph.step)
-        graph.refusals_in_prompt = self._call_log.refusals_in(prompt)
+        self._calls.mark_read(prompt, graph_of(agent_node.position))
         if graph.last_response is not None:
             # Only the first prompt of a graph shows with what it was started.
             return
-        # A stopped graph is no longer failed if the same node runs this one, with the results of all its effects.
-        results = {message.tool_call_id for message in prompt if isinstance(message, ToolMessage)}
+        # The work of a stopped graph goes on if the same node runs this one, with the results of all its effects.
         for stopped in self._stopped_graphs:
             is_same_work = graph.path[: len(stopped.path)] == stopped.path
-            effects = self._call_log.effects_within(stopped.parent, stopped.name)
-            if is_same_work and all(results.intersection(record.call_ids) for record in effects):
-                self._call_log.set_failed(stopped.parent, stopped.name, failed=False)
+            effects = self._effects_of(stopped)
+            if is_same_work and all(effect.is_answered_in(prompt) for effect in effects):
+                for effect in effects:
+                    effect.claim(effect.position)
+
+    def _effects_of(self, graph: TrackedGraphRun) -> list[CallRecord]:
+        return [effect for effect in self._calls.effects() if is_within(effect.position, graph.parent, graph.name)]
+
+    def _match_answers(self, messages: Iterable[object], task: TaskPosition) -> None:
+        """Match the open calls that a task has answered with the calls that it has made."""
+        answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
+        for requested in self._open.copy().values():
+            if requested.call["id"] in answered:
+                self._was_made(requested, within=task)
+
+    def _was_made(self, requested: _RequestedToolCall, *, within: TaskPosition | None) -> bool:
+        """Whether a model's call was made. With other arguments, only a later call ``within`` a task counts."""
+        call = requested.call
+
+        def is_made_for_it(record: CallRecord) -> bool:
+            return within is not None and is_below(record.position, within) and record.made >= requested.seen
+
+        tool = name_index.current_name(call["name"])
+        return self._calls.match_request(tool, self._arguments(call, requested.graph), call["id"] or "", is_made_for_it)
 
     def model_responded(self, agent_node: AgentNode, response: AIMessage) -> None:
         """Record a model's response, which supersedes the agent's earlier ones."""
         agent_node.responses.append(response)
         agent_node.graph.last_response = response
-        unfinished = self._call_log.unfinished
-        unfinished.take_up(agent_node.agent, agent_node.position)
+        self._unfinished.take_up(agent_node.agent, agent_node.position)
         # The model has seen how its earlier reads have ended. A call with an effect stays open until it is made.
         for key, earlier in self._open.copy().items():
             is_same_agent = earlier.agent_node is not None and earlier.agent_node.agent == agent_node.agent
@@ -167,19 +206,17 @@ class CompletionTracker:
 
         # The agent is not finished until its model reads the results of its calls.
         calls_tools = any(self._is_tool(agent_node.agent, call["name"]) for call in response.tool_calls)
-        unfinished.set_midway(agent_node.agent, midway=calls_tools)
+        self._unfinished.set_midway(agent_node.agent, midway=calls_tools)
         needed_tools: list[str] = []
         for call in response.tool_calls:
             name = call["name"]
-            if all(tool != name for tool, _ in self._open.copy()):
-                self._call_log.model_requested(agent_node.position, name)
             self._open[name, call["id"]] = _RequestedToolCall(call, agent_node.graph, agent_node)
             self._retry_unknown(call, agent_node.graph)
             if self._has_effect(call, agent_node.graph) and self._transaction.is_shared(name):
                 needed_tools.append(name)
         # A release that lacks one of these tools must not resume the run. That can't be required of a tool which is
         # not shared, since a node declares it only while it runs.
-        unfinished.set_asked(agent_node.agent, needed_tools)
+        self._unfinished.set_asked(agent_node.agent, needed_tools)
 
         if reason := why_incomplete(response):
             # The calls of a truncated response are refused, and the model is then called again.
@@ -189,19 +226,22 @@ class CompletionTracker:
     def _retry_unknown(self, call: ToolCall, graph: TrackedGraphRun) -> None:
         """Let a model's call take the place of one of an unknown tool. If it fails too, that is its own refusal."""
         args: JsonObject = to_jsonable_python(call["args"], fallback=str)
-        for record in self._call_log.calls_within(graph.parent, graph.name):
+        for record in self._calls.calls_within(graph.parent, graph.name):
             if record.is_refused and record.is_renamed_by(args):
-                record.supersede()
+                record.superseded = True
                 return
 
     def model_failed(self, agent_node: AgentNode, error: BaseException) -> None:
         """Record a failed model call. A middleware or the node may turn the error into a normal message."""
-        self._call_log.unfinished.take_up(agent_node.agent, agent_node.position)
-        self.stop(agent_node, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
+        self._unfinished.take_up(agent_node.agent, agent_node.position)
+        # Before the first write, nothing is half done, and the graph's own handling of the error stands.
+        if any(record.may_have_effect for record in self._calls.records):
+            self.stop(agent_node, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
 
     def node_returned(self, agent_node: AgentNode, output: object) -> None:
         """Record what a node has returned."""
         for update in _updates_in(output):
+            self._match_answers(_tool_messages_in(update), agent_node.position)
             for answer in _tool_messages_in(update):
                 self._record_tool_result(answer)
                 self._record_replaced_result(agent_node, answer)
@@ -259,12 +299,12 @@ class CompletionTracker:
         for original in self._open.copy().values():
             if original.call["id"] == call_id and original.agent_node is None:
                 for record in self._records_of(original):
-                    record.replace_call_of(original.call["name"])
+                    record.original_tool = original.call["name"]
 
     def _records_of(self, requested: _RequestedToolCall) -> list[CallRecord]:
         """The calls that were made under a call's id, in the current superstep of its graph."""
         graph = requested.graph
-        calls = self._call_log.calls_within(graph.parent, graph.name)
+        calls = self._calls.calls_within(graph.parent, graph.name)
         return [
             each for each in calls if requested.call["id"] in each.call_ids and each.position[-1].step == graph.step
         ]
@@ -284,6 +324,7 @@ class CompletionTracker:
         if not isinstance(asking, AIMessage):
             return
 
+        self._calls.mark_read(messages[: -len(answers) - 1], graph_of(graph.position_at(step)))
         by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
         for call in asking.tool_calls:
             key = (call["name"], call["id"])
@@ -296,8 +337,10 @@ class CompletionTracker:
                 is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
                 answered = self._as_answered(call, answer)
                 if is_of_this_saga and (answered == call or self._has_effect(answered, graph)):
-                    # The call log ignores this if the call reached its tool. The previous superstep wrote the result.
-                    record = self._refuse(answered, graph, step - 1, f"{answer.text:.200}")
+                    # The previous superstep has written the answer.
+                    record = self._refuse_unless_made(
+                        _RequestedToolCall(answered, graph), step - 1, f"{answer.text:.200}"
+                    )
                     if record and is_for_unknown_tool(answer):
                         record.record_unknown_tool(self._arguments(call, graph))
                 self._close(key)
@@ -327,24 +370,22 @@ class CompletionTracker:
         The model has not read that refusal, so its response may confirm the call.
         """
         unread = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
-        for record in self._call_log.calls_within(graph.parent, graph.name):
+        for record in self._calls.calls_within(graph.parent, graph.name):
             is_optional = self._tools.is_optional(record.tool, in_subgraph=bool(graph.parent))
             if record.is_refused and record.is_answered_in(unread) and not is_optional:
                 self._transaction.fail(ToolRefused(record.refusal))
 
     def graph_ended(self, graph: TrackedGraphRun, *, failed: bool) -> None:
-        """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""
-        unfinished = self._call_log.unfinished
-        if not (failed or unfinished.has_stop_within(graph.parent, graph.name)):
+        """Unclaim the calls of a graph that has failed or stopped early, so that a retry gets their results."""
+        if not (failed or self._unfinished.has_stop_within(graph.parent, graph.name)):
             return
-        self._call_log.set_failed(graph.parent, graph.name, failed=True)
+        self._calls.graph_failed(graph.parent, graph.name, has_returned=not failed)
         if not failed:
             # Unlike a failed graph, this one has returned its messages, with which its parent may run it again.
             self._stopped_graphs.append(graph)
-            self._call_log.graph_stopped(graph.parent, graph.name)
         # Another run of the graph counts as a retry if it follows an error, or if it has to repeat this run's effects.
-        if failed or self._call_log.effects_within(graph.parent, graph.name):
-            unfinished.allow_retry(graph.parent, graph.name)
+        if failed or self._effects_of(graph):
+            self._unfinished.allow_retry(graph.parent, graph.name)
 
     def run_ended(self, *, is_paused: bool) -> None:
         """Account for the calls that are still open. Until now, another node or an outer graph could make them.
@@ -352,16 +393,16 @@ class CompletionTracker:
         In a run that ``is_paused``, a call without an effect may be the very question to the user.
         """
         for requested in self._open.copy().values():
+            graph = requested.graph
             if self._is_missing_effect(requested):
-                self._refuse(
-                    requested.call, requested.graph, requested.graph.step, "the run ended before this call was made"
-                )
+                # Nothing has answered in the tool's place, so any task of its graph may have made the call.
+                self._refuse_unless_made(requested, graph.step, "the run ended before this call was made", graph.parent)
             elif not is_paused and not self._has_effect(requested.call, requested.graph):
                 self._stop_for_open_read(requested)
 
     def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
         """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""
-        unanswered = [record for record in self._call_log.records if record.is_refused and not record.refusal]
+        unanswered = [record for record in self._calls.records if record.is_refused and not record.refusal]
         if any(record.position in paused for record in unanswered):
             return True
         for requested in self._open.copy().values():
@@ -373,7 +414,7 @@ class CompletionTracker:
 
     def has_calls_in_superstep(self, graph: TrackedGraphRun) -> bool:
         """Whether a graph's current superstep has called a declared tool, or has yet to start a model's call."""
-        records = self._call_log.calls_within(graph.parent, graph.name)
+        records = self._calls.calls_within(graph.parent, graph.name)
         if any(record.position[len(graph.parent)].step == graph.step for record in records):
             return True
         requested = self._open.copy().values()
@@ -382,9 +423,9 @@ class CompletionTracker:
     def _is_missing_effect(self, requested: _RequestedToolCall) -> bool:
         # Code that makes the call with the model's arguments need not add an answer to the messages.
         call = requested.call
-        if any(each.original_tool == call["name"] and call["id"] in each.call_ids for each in self._call_log.effects()):
+        if any(each.original_tool == call["name"] and call["id"] in each.call_ids for each in self._calls.effects()):
             return False
-        has_succeeded = self._call_log.has_succeeded(call["name"], self._arguments(call, requested.graph))
+        has_succeeded = self._calls.has_succeeded(call["name"], self._arguments(call, requested.graph))
         return self._has_effect(call, requested.graph) and not has_succeeded
 
     def _stop_for_open_read(self, requested: _RequestedToolCall) -> None:
@@ -410,12 +451,12 @@ class CompletionTracker:
                 self._remember_as_tool(requested)
 
     def _record_replaced_result(self, agent_node: AgentNode, answer: ToolMessage) -> None:
-        """Release a successful call that its node answers with an error, as when a middleware fails after the tool."""
+        """Unclaim a successful call that its node answers with an error, as when a middleware fails after the tool."""
         if answer.status != "error":
             return
-        for record in self._call_log.calls_in_superstep(agent_node.position, answer.tool_call_id):
+        for record in self._calls.calls_in_superstep(agent_node.position, answer.tool_call_id):
             if record.has_result and not record.superseded and record.position == agent_node.position:
-                self._call_log.result_dropped(record)
+                self._calls.result_dropped(record)
 
     def _remember_as_tool(self, requested: _RequestedToolCall) -> None:
         """Record that a call was answered, so that its agent's later calls of that name expect an answer too."""
@@ -434,7 +475,7 @@ class CompletionTracker:
         if models_last is not None and models_last.tool_calls and said.id == models_last.id:
             # As ``create_react_agent`` does at its recursion limit.
             return "the agent dropped its model's last calls"
-        if not agent_node.responses and self._call_log.unfinished.is_midway(agent_node.agent):
+        if not agent_node.responses and self._unfinished.is_midway(agent_node.agent):
             return "the agent answered without its model, which has not seen the results of its calls"
         if said in agent_node.responses[:-1]:
             # A later model call of the node, such as a guardrail's, did not replace this response.
@@ -454,25 +495,26 @@ class CompletionTracker:
         stop = EarlyStop(
             agent=agent_node.agent, position=agent_node.position, reason=reason, may_be_retried=may_be_retried
         )
-        self._call_log.unfinished.stop(stop)
+        self._unfinished.stop(stop)
 
-    def _refuse(self, call: ToolCall, graph: TrackedGraphRun, step: int, why: str) -> CallRecord | None:
-        """Record a refusal for a call that no task made, and that therefore has no position of its own."""
+    def _refuse_unless_made(
+        self, asked: _RequestedToolCall, step: int, why: str, within: TaskPosition | None = None
+    ) -> CallRecord | None:
+        """Record a refusal for a call that no task has made. ``within`` is as in ``_was_made``."""
+        call, graph = asked.call, asked.graph
         requested = self._open.get((call["name"], call["id"]))
         is_from_checkpoint = requested is None or requested.agent_node is None
-        if is_from_checkpoint and (self._call_log.replays or call["id"] in self.settled_calls):
-            # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
-            # alternative has replaced would look blocked.
+        if is_from_checkpoint and (self._transaction.run_state.graphs.replays or call["id"] in self.settled_calls):
+            # The earlier saga has judged this call. It may not have stored the row of a refusal that came last.
+            return None
+        if self._was_made(asked, within=within):
             return None
         tool = name_index.current_name(call["name"])
         args = self._arguments(call, graph)
-        position = (*graph.parent, PositionSegment(graph.name, step, "blocked"))
-        record = self._call_log.add_blocked(position, tool, args, call["id"] or "")
-        if record is None:
-            return None
-        record.describe(describe_call(tool, args))
+        record = self._calls.add_blocked(graph.position_at(step), tool, args, call["id"] or "")
+        record.description = describe_call(tool, args)
         is_optional = self._tools.is_optional(tool, in_subgraph=bool(graph.parent))
-        record.apply_rollback_option(may_be_refused=graph.may_continue or is_optional)
+        record.may_be_refused = graph.may_continue or is_optional
         record.refuse(masked(f"{call['name']}: {why}"))
         return record
 
@@ -481,7 +523,7 @@ class CompletionTracker:
         self._closed.add(key)
 
     def _arguments(self, call: ToolCall, graph: TrackedGraphRun) -> JsonObject:
-        """Return a call's arguments in the form by which the call log compares calls."""
+        """Return a call's arguments in the form by which the table compares calls."""
         args: JsonObject = to_jsonable_python(call["args"], fallback=str)
         declared = self._tools.declarations(call["name"], in_subgraph=bool(graph.parent))
         # Of several tools with that name, nothing says whose defaults apply.

@@ -13,7 +13,7 @@ So such a handoff gets an error, and the model repeats it once it has read the o
     model: transfer_to_hotels()
 
 That needs a ``ToolNode`` to deliver the error, and a tool without effects, since its code runs twice. Any other handoff
-takes place, and the call log learns which results it has dropped.
+takes place, and the table of calls learns which results it has dropped.
 """
 
 from collections import defaultdict
@@ -30,8 +30,8 @@ from pydantic import BaseModel
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCall, ParallelCallSlot
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.deduplication.unfinished_work import EarlyStop
 from countermand.agents.langgraph.internals import answers_invalid_calls
+from countermand.agents.langgraph.table.unfinished_work import EarlyStop
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, is_below
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.agents.langgraph.transaction.transaction import Transaction
@@ -73,7 +73,8 @@ class HandoffGuard:
     """Follows the handoffs of one run."""
 
     def __init__(self, transaction: Transaction, completion: CompletionTracker) -> None:
-        self._call_log = transaction.call_log
+        self._calls = transaction.calls
+        self._unfinished = transaction.run_state.unfinished
         self._tools = transaction.graph_tools
         self._completion = completion
         self._by_graph = defaultdict[tuple[TaskPosition, str], _GraphHandoffs](_GraphHandoffs)
@@ -92,7 +93,7 @@ class HandoffGuard:
         error = self._conflict_of(slot, output) if can_get_error and is_harmless else ""
         if error:
             reason = f"the agent's call of {call.name} had to be repeated on its own, and the agent ended without that"
-            self._call_log.unfinished.handoff_rejected(
+            self._unfinished.handoff_rejected(
                 EarlyStop(agent=agent_node.agent, position=agent_node.position, reason=reason)
             )
         elif _is_for_parent(output):
@@ -122,7 +123,7 @@ class HandoffGuard:
 
     def graph_returned(self, graph: TrackedGraphRun) -> None:
         """Count an agent as stopped early if it has ended without repeating a rejected handoff."""
-        rejected = self._call_log.unfinished.take_rejected_handoffs(graph.parent, graph.name)
+        rejected = self._unfinished.take_rejected_handoffs(graph.parent, graph.name)
         if rejected and not self._ends_with_handoff(graph):
             stop = rejected[-1]
             self._completion.stop(AgentNode(stop.agent, stop.position, graph), stop.reason)
@@ -141,7 +142,7 @@ class HandoffGuard:
     def graph_left(self, graph: TrackedGraphRun, signal: ParentCommand) -> None:
         """Account for a graph that a command has ended. Of several commands, LangGraph delivers an arbitrary one."""
         self._delivered.add(signal)
-        rejected = self._call_log.unfinished.take_rejected_handoffs(graph.parent, graph.name)
+        rejected = self._unfinished.take_rejected_handoffs(graph.parent, graph.name)
         handoffs = self._by_graph.pop((graph.parent, graph.name), _GraphHandoffs())
         exits = sorted(handoffs.exits, key=lambda each: each.agent_node.position)
         if not exits:
@@ -168,18 +169,18 @@ class HandoffGuard:
     def _record_dropped_results(
         self, graph: TrackedGraphRun, handoffs: _GraphHandoffs, senders: list[_ParentCommandExit]
     ) -> None:
-        """Tell the call log which of a graph's results don't reach its parent with the commands of the ``senders``."""
+        """Unclaim the results of a graph that don't reach its parent with the commands of the ``senders``."""
         passed_on = set(_answered_calls([(each.command.update, each.command.goto) for each in senders]))
         # A node that gets a result and then builds a command passes on what it wants to. A tool's command can't.
         has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
         depth = len(graph.parent)
-        for record in self._call_log.calls_within(graph.parent, graph.name):
+        for record in self._calls.calls_within(graph.parent, graph.name):
             if not record.done or record.superseded:
                 continue
             is_unread = record.position[depth].step == graph.step and passed_on.isdisjoint(record.call_ids)
             is_senders_call = any(is_below(record.position, each.agent_node.position) for each in senders)
             if is_unread and (has_dropped_siblings or not is_senders_call):
-                self._call_log.result_dropped(record)
+                self._calls.result_dropped(record)
 
 
 def is_handoff_back(message: ToolMessage) -> bool:

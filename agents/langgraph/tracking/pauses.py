@@ -18,9 +18,9 @@ from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.approvals import is_approval
 from countermand.agents.langgraph.calls.step_call import is_for_pending
-from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.internals import is_breakpoint
 from countermand.agents.langgraph.options import InterruptMode, OnInterrupt
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.task_positions import TaskPosition, is_within
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.saga.model.errors import CountermandError
@@ -33,11 +33,12 @@ class PauseTracker:
         tasks: The tasks that have paused, including those around the task that has raised an interrupt.
     """
 
-    def __init__(self, declared: OnInterrupt | None, call_log: CallLog, completion: CompletionTracker) -> None:
+    def __init__(self, declared: OnInterrupt | None, run_state: RunState, completion: CompletionTracker) -> None:
         self.tasks: list[AgentNode] = []
         self._default: InterruptMode | None = declared if isinstance(declared, str) else None
         self._by_node = dict[str, InterruptMode]() if declared is None or isinstance(declared, str) else declared
-        self._call_log = call_log
+        self._calls = run_state.calls
+        self._unfinished = run_state.unfinished
         self._completion = completion
         # By the id of each interrupt, the innermost task that has raised it.
         self._raised_by: dict[str, AgentNode] = {}
@@ -59,7 +60,7 @@ class PauseTracker:
         dropped = [task for task in self.tasks.copy() if is_within(task.position, graph.parent, graph.name)]
         for task in dropped:
             self.tasks.remove(task)
-            self._call_log.unfinished.stop_waiting_for(task.position)
+            self._unfinished.stop_waiting_for(task.position)
         for interrupt_id, task in self._raised_by.copy().items():
             if task in dropped:
                 del self._raised_by[interrupt_id]
@@ -84,7 +85,7 @@ class PauseTracker:
     def may_end_saga(self) -> bool:
         """Whether an interrupt so far will commit or fail the saga, unless a parallel task holds it."""
         modes = self._modes().values()
-        is_undeclared = None in modes and bool(self._call_log.effects())
+        is_undeclared = None in modes and bool(self._calls.effects())
         return not self._always_holds and ("commit" in modes or is_undeclared)
 
     def commits(self, after_breakpoint: Collection[str]) -> bool:
@@ -97,7 +98,7 @@ class PauseTracker:
         paused = [task.position for task in self.tasks]
         if self._always_holds or "hold" in modes.values() or self._completion.has_waiting_call(paused):
             return False
-        effects = self._call_log.effects()
+        effects = self._calls.effects()
         undeclared = [node for node, mode in modes.items() if mode is None]
         if undeclared and effects:
             node = undeclared[0]

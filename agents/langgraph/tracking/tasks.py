@@ -1,7 +1,7 @@
 """``TaskTracker``: the callback handler by which a run sees each task of its graph and of all graphs within it.
 
-The call log has to know which task makes a call, and which tasks fail or run again. LangGraph has no hook for that, so
-the tracker reads it from LangChain's callbacks. Those report a tree of LangChain runs, each with its parent's id::
+The table of calls has to know which task makes a call, and which tasks fail or run again. LangGraph has no hook for
+that, so the tracker reads it from LangChain's callbacks. Those report a tree of runs, each with its parent's id::
 
     the graph                     a ``TrackedGraphRun``
       node "tools"                a task: its metadata has another task id than its parent's
@@ -13,28 +13,22 @@ A task that LangGraph retries or resumes keeps its id, and gets a new LangChain 
 attempt may keep running after it, or an enclosing task, fails or times out (``TaskContext.is_left_over``).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from typing_extensions import override
 
-from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware
 from countermand.agents.langgraph.calls.parallel_calls import (
-    ParallelCall,
-    ParallelCallOrder,
-    ParallelCallSlot,
     ParallelCallStatus,
 )
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
-from countermand.agents.langgraph.deduplication.unfinished_work import AgentId
 from countermand.agents.langgraph.internals import (
     STRUCTURED_RESPONSE,
     ScratchpadCounters,
@@ -48,6 +42,7 @@ from countermand.agents.langgraph.internals import (
     subgraph_number,
 )
 from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.table.unfinished_work import AgentId
 from countermand.agents.langgraph.task_positions import (
     CALLED,
     DETACHED,
@@ -57,17 +52,21 @@ from countermand.agents.langgraph.task_positions import (
     TaskPosition,
     is_handled,
 )
+from countermand.agents.langgraph.tracking.call_slots import CallSlots
 from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering, ChildTaskStart, last_start
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
-from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
+from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
 from countermand.agents.langgraph.tracking.pauses import PauseTracker, waits_for_call
-from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
-from countermand.saga.model.errors import CountermandError
+from countermand.agents.langgraph.tracking.undeclared_calls import UndeclaredCalls
+from countermand.agents.langgraph.transaction.message_forms import last_calls, unanswered_calls
 from countermand.tools.adapters.saga_tool import DECLARED, TASK, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph whose refusals roll nothing back marks its tasks."""
+
+_RETRY_TAG = "retry:attempt:"
+"""Begins the tag that ``with_retry()`` gives to each attempt but the first."""
 
 
 @dataclass
@@ -121,7 +120,7 @@ class SubgraphRun(NamedTuple):
 
 
 class TaskTracker(GraphCallbackHandler):
-    """Gives each task its position, and tells the call log which code has failed or runs again.
+    """Gives each task its position, and tells the table of calls which code has failed or runs again.
 
     Attributes:
         countermand_scope: The scope of the run's calls. A graph with a thread of its own inherits only the callbacks,
@@ -144,14 +143,16 @@ class TaskTracker(GraphCallbackHandler):
         self.countermand_scope = outer.nested(options, self._tasks)
         self.root = root
         self.output: object = None
-        self.completion = CompletionTracker(outer.transaction, options.may_end_early, self._counts_as_read)
-        self.pauses = PauseTracker(options.on_interrupt, outer.transaction.call_log, self.completion)
+        self._undeclared = UndeclaredCalls(self.countermand_scope, root)
+        self.completion = CompletionTracker(outer.transaction, options.may_end_early, self._undeclared.counts_as_read)
+        self.pauses = PauseTracker(options.on_interrupt, outer.transaction.run_state, self.completion)
         self.superstep_shift: SuperstepShift | None = None
         self.at_breakpoints: list[SubgraphRun] = []
         self.interrupt_ids: set[str] = set()
         self._handoffs = HandoffGuard(outer.transaction, self.completion)
         self._transaction = outer.transaction
-        self._call_log = outer.transaction.call_log
+        self._calls = outer.transaction.calls
+        self._unfinished = outer.transaction.run_state.unfinished
         # By LangGraph's id of a task, its latest attempt.
         self._attempts: dict[str, _TaskAttempt] = {}
         # By the id of a LangChain run: the task within which it takes place, its parent, and what it is.
@@ -160,8 +161,7 @@ class TaskTracker(GraphCallbackHandler):
         self._graphs: dict[UUID | None, TrackedGraphRun] = {}
         self._tool_names: dict[UUID | None, str] = {}
         self._agent_nodes: dict[UUID, AgentNode] = {}
-        # The calls of each model's message that has several.
-        self._call_orders: dict[object, ParallelCallOrder] = {}
+        self._slots = CallSlots(outer.transaction)
 
     @property
     def has_begun(self) -> bool:
@@ -183,9 +183,10 @@ class TaskTracker(GraphCallbackHandler):
             # The first LangChain run is the outermost graph.
             self._graphs[run_id] = self.root
             self._within[run_id] = None
-            self._call_log.running_graphs.add(((), self.root.name))
+            self._calls.running_graphs.add(((), self.root.name))
             return
 
+        self._notice_retry(parent_run_id, kwargs.get("tags"))
         metadata = metadata or {}
         # ``ChildTaskNumbering`` learns from this with which name and input a subgraph starts.
         last_start.set(ChildTaskStart(kwargs.get("name") or "", inputs))
@@ -218,12 +219,14 @@ class TaskTracker(GraphCallbackHandler):
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
             self._pause_for_approval(attempt)
-            self._record_plain_functions(attempt.graph, self.completion.answered_without_tool(outputs))
+            self._undeclared.record(attempt.graph, self.completion.answered_without_tool(outputs))
             self.completion.node_returned(attempt.agent_node, outputs)
             # After a timeout, an attempt may return when the next one has begun.
             if self._attempts[attempt.id] is attempt:
                 attempt.children.parent_returned()
-                self._call_log.unfinished.task_returned(attempt.task.position)
+                self._unfinished.task_returned(attempt.task.position)
+            if not attempt.task.is_left_over:
+                self._calls.task_returned(attempt.task.position)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -239,16 +242,15 @@ class TaskTracker(GraphCallbackHandler):
         if failed_task:
             failed_task.error = error
             if isinstance(error, ParentCommand):
+                failed_task.children.parent_stopped()
                 self._handoffs.task_left_graph(failed_task.agent_node, error)
             # The node returns no answers, so nothing shows which of those calls it has made.
-            self._record_plain_functions(failed_task.graph, failed_task.may_call)
+            self._undeclared.record(failed_task.graph, failed_task.may_call)
         if attempt and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             attempt.graph.interrupted = True
             if failed_task:
                 self._record_pause(failed_task, error)
-            else:
-                attempt.children.runnable_interrupted(run_id)
             return
 
         # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
@@ -278,6 +280,7 @@ class TaskTracker(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         name = serialized["name"]
+        self._notice_retry(parent_run_id, kwargs.get("tags"))
         self._record_within_task(run_id, parent_run_id)
         self._tool_names[run_id] = name
         self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
@@ -288,13 +291,17 @@ class TaskTracker(GraphCallbackHandler):
             attempt.task.messages = attempt.task.messages or current_messages()
             # A tool that another tool calls is not one of the calls in the model's message.
             if parent_run_id not in self._tool_names:
-                self._assign_slot(attempt, name, kwargs.get("tool_call_id"), run_id)
-                if attempt.task.only_call and kwargs.get("tool_call_id") in unanswered_calls(attempt.task.messages):
+                call_id = kwargs.get("tool_call_id")
+                if slot := self._slots.assign(
+                    attempt.task, attempt.graph, name, call_id, task_id=attempt.id, task_run=attempt.run_id
+                ):
+                    attempt.task.slots[run_id] = slot
+                if attempt.task.only_call and call_id in unanswered_calls(attempt.task.messages):
                     # A reviewer may have changed the call's tool, which the task's input does not show.
                     attempt.task.only_call = name
 
         if DECLARED not in (metadata or {}):
-            self._innermost_scope().record_undeclared(name)
+            self._undeclared.innermost_scope().record_undeclared(name)
 
     @override
     def on_retriever_start(
@@ -320,8 +327,6 @@ class TaskTracker(GraphCallbackHandler):
         self._end_call(run_id, ParallelCallStatus.PAUSED if is_pause(error) else ParallelCallStatus.FAILED, error)
         if is_failure(error):
             self._record_failure(run_id)
-        elif attempt := self._within.get(run_id):
-            attempt.children.runnable_interrupted(run_id)
 
     @override
     def on_chat_model_start(
@@ -363,7 +368,7 @@ class TaskTracker(GraphCallbackHandler):
         if agent_node:
             self.completion.model_responded(agent_node, response)
 
-        has_calls_or_stops = self._call_log.records or self._call_log.unfinished.stops
+        has_calls_or_stops = self._calls.records or self._unfinished.stops
         if has_calls_or_stops and not self._transaction.saga_client.started:
             # A pause would start the saga, to keep those for the resumed run. The saga needs its principal then, which
             # can be read only now, within a task.
@@ -381,12 +386,12 @@ class TaskTracker(GraphCallbackHandler):
         """Require the tasks through which an error has ended the run to run again, before a resumed run commits."""
         for attempt in [*self._attempts.values()]:
             if attempt.error is error and not _is_in_handler(attempt) and attempt.graph.resumable:
-                self._call_log.unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
+                self._unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
 
     def last_call_ids(self) -> tuple[str, ...]:
         """The ids of the calls with which the messages of the paused graphs end."""
         graphs = [self.root, *(task.graph for task in self.pauses.tasks)]
-        calls = [call for graph in graphs for call in _last_calls(graph.messages, graph.last_response)[0]]
+        calls = [call for graph in graphs for call in last_calls(graph.messages, graph.last_response)[0]]
         return tuple(sorted({call["id"] or "" for call in calls}))
 
     def _check_handoff(self, run_id: UUID, output: object) -> None:
@@ -395,7 +400,9 @@ class TaskTracker(GraphCallbackHandler):
         slot = attempt.task.slots.get(run_id) if attempt else None
         if attempt is None or slot is None:
             return
-        if reason := self._handoffs.review(self._innermost_scope(), attempt.task, attempt.agent_node, slot, output):
+        if reason := self._handoffs.review(
+            self._undeclared.innermost_scope(), attempt.task, attempt.agent_node, slot, output
+        ):
             self._end_call(run_id, ParallelCallStatus.FAILED)
             self._record_failure(run_id)
             reject_call(slot.call.name, reason)
@@ -437,43 +444,6 @@ class TaskTracker(GraphCallbackHandler):
         self._parents[run_id] = parent_id
         self._find_counters()
 
-    def _assign_slot(self, attempt: _TaskAttempt, name: str, call_id: str | None, run_id: UUID) -> None:
-        """Give a call its slot among the parallel calls of its message, if there are any."""
-        # An agent's task gets only its own call, and the last node with a state got that before the model answered.
-        messages = current_messages() or attempt.task.messages
-        asked, answers = _last_calls(messages, attempt.graph.last_response)
-        if len(asked) <= 1:
-            return
-        position = attempt.task.position
-        # An agent has a task for each call, and another graph one for all. A retry of that one begins again.
-        superstep = (position[:-1], position[-1].graph, position[-1].step)
-        made_in = superstep if attempt.task.only_call else attempt.run_id
-        key = (made_in, *(call["id"] for call in asked))
-        if key not in self._call_orders:
-            calls = [self._parallel_call(call, answers.get(call["id"]), attempt) for call in asked]
-            # The tools of a message start in several threads.
-            self._call_orders.setdefault(key, ParallelCallOrder(calls))
-        siblings = self._call_orders[key]
-        if call := siblings.begin(name, call_id, attempt.id):
-            attempt.task.slots[run_id] = ParallelCallSlot(siblings, call)
-
-    def _parallel_call(self, call: ToolCall, answer: ToolMessage | None, attempt: _TaskAttempt) -> ParallelCall:
-        """Describe a call of a message. It may have ended already, before the run was paused."""
-        in_subgraph = attempt.graph is not self.root
-        declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
-        sibling = ParallelCall(call["name"], call["id"], declared[0] if declared else None)
-        # A call that has ended in a paused superstep has no answer in the state yet. Only the call log knows of it.
-        made = self._call_log.calls_in_superstep(attempt.task.position, call["id"])
-        earlier = made[0] if made else None
-        if answer is not None:
-            sibling.status = ParallelCallStatus.FAILED if answer.status == "error" else ParallelCallStatus.SUCCEEDED
-        elif earlier is not None and earlier.refusal and not earlier.released:
-            sibling.status = ParallelCallStatus.FAILED
-        elif earlier is not None and earlier.has_result:
-            sibling.status = ParallelCallStatus.SUCCEEDED
-        sibling.was_made = earlier is not None and earlier.done
-        return sibling
-
     def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
         """Unblock the calls of the same message that are waiting for this one."""
         attempt = self._within.get(run_id)
@@ -494,7 +464,7 @@ class TaskTracker(GraphCallbackHandler):
     def _start_task(
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
     ) -> _TaskAttempt:
-        """Register an attempt at a task, and release the calls whose results the graph has lost with earlier ones."""
+        """Register an attempt at a task, and unclaim the calls whose results the graph has lost with earlier ones."""
         node = metadata["langgraph_node"]
         step = metadata["langgraph_step"]
         outer = self._within[parent_id]
@@ -517,9 +487,9 @@ class TaskTracker(GraphCallbackHandler):
             # After a timeout, that attempt may still be running.
             earlier.task.has_failed = True
         agent_node = AgentNode(AgentId("/".join(names), agent_in(metadata) or ""), position, graph)
-        self._call_log.task_started(position)
-        self._call_log.unfinished.task_started(position)
-        self._call_log.unfinished.take_up(agent_node.agent, position)
+        self._calls.task_started(position)
+        self._unfinished.task_started(position)
+        self._unfinished.take_up(agent_node.agent, position)
 
         # A nested wrapped graph passes its ``rollback`` option in the metadata, and a block in its scope.
         scope = current_scope()
@@ -527,9 +497,9 @@ class TaskTracker(GraphCallbackHandler):
         self._read_messages(graph, inputs, step)
         continues_turn = self.completion.continues and not self.completion.begins_turn
         if continues_turn and not self._transaction.saga_client.started:
-            self._recall_undeclared(graph)
-        may_call = self._unanswered_undeclared(graph)
-        self._check_plain_functions(graph, may_call)
+            self._undeclared.recall(graph)
+        may_call = self._undeclared.unanswered(graph)
+        self._undeclared.check(graph, may_call)
 
         resumable_id = task_id if graph.resumable else None
         only_call = _only_call(inputs)
@@ -539,7 +509,6 @@ class TaskTracker(GraphCallbackHandler):
             only_call,
             graph.messages,
             outer.task if outer else None,
-            refusals_in_prompt=lambda: graph.refusals_in_prompt,
             is_tool_node=only_call is not None or self._transaction.graph_tools.is_tool_node(node),
         )
         self._tasks[task_id] = task
@@ -561,7 +530,7 @@ class TaskTracker(GraphCallbackHandler):
             return
         after, at_most = self.superstep_shift
         self.superstep_shift = None
-        self._call_log.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+        self._calls.shift(graph.name, after=after, by=min(at_most, step - after - 1))
 
     def _find_counters(self) -> None:
         """Pass LangGraph's counters for the running task's ``@task``s and subgraphs to ``ChildTaskNumbering``.
@@ -596,22 +565,13 @@ class TaskTracker(GraphCallbackHandler):
         # The subgraph may make a call without the outer task's messages, which the policy has to know.
         outer.task.show_messages(self._transaction)
         # If a tool or a runnable around the subgraph fails later, the subgraph's result is lost with it.
-        outer.task.on_failure.append((run_id, partial(self._call_log.set_failed, position, name, failed=True)))
-        # An earlier attempt may have failed under the same name.
-        self._call_log.set_failed(position, name, failed=False)
-        self._call_log.running_graphs.add((position, name))
-        self._call_log.graph_started(position, name, step)
+        outer.task.on_failure.append((run_id, partial(self._calls.graph_failed, position, name)))
+        self._calls.graph_started(position, name, step)
         return graph
-
-    def _stop(self, reason: str) -> NoReturn:
-        """Raise an error that the graph can't hide by handling it."""
-        error = CountermandError(reason)
-        self._transaction.fail(error)
-        raise error
 
     def _end_graph(self, graph: TrackedGraphRun, outer: _TaskAttempt | None, error: BaseException | None) -> None:
         """Record how a subgraph ended. ``WrappedGraphRun`` does that for the outermost graph, which has no task."""
-        self._call_log.running_graphs.discard((graph.parent, graph.name))
+        self._calls.running_graphs.discard((graph.parent, graph.name))
         if outer is None:
             return
         # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
@@ -624,10 +584,9 @@ class TaskTracker(GraphCallbackHandler):
             if is_failure(error):
                 outer.children.set_failed(child)
             if is_interrupted:
-                # A subgraph raises its interrupt in the code that runs it.
-                outer.children.set_paused(child, may_be_retried=True)
+                outer.children.set_paused(child)
         if error is None:
-            self._call_log.graph_returned(graph.parent, graph.name)
+            self._calls.graph_returned(graph.parent, graph.name, since=graph.started)
             self._handoffs.graph_returned(graph)
         elif isinstance(error, ParentCommand):
             self._handoffs.graph_left(graph, error)
@@ -647,56 +606,6 @@ class TaskTracker(GraphCallbackHandler):
             case _:
                 pass
 
-    def _recall_undeclared(self, graph: TrackedGraphRun) -> None:
-        """Record the undeclared tools in the messages of a run that was interrupted before its first step.
-
-        A rollback has to name those tools, and no saga has kept their names over the pause.
-        """
-        this_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages))
-        for message in this_turn:
-            if not isinstance(message, ToolMessage) or is_handoff_back(message):
-                continue
-            if message.name and self._is_undeclared(message.name, graph):
-                self.countermand_scope.record_undeclared(message.name, has_run=True)
-
-    def _unanswered_undeclared(self, graph: TrackedGraphRun) -> list[str]:
-        """The undeclared tools that the last message of a model calls, and that have no answer in the graph's state.
-
-        A hand-written tool node may call ``functions[call["name"]](**call["args"])``, which no callback reports. So
-        these calls are all that shows what a task is about to run.
-        """
-        asked, answers = _last_calls(graph.messages, last_response=None)
-        unanswered = [call["name"] for call in asked if call["id"] not in answers]
-        return [name for name in unanswered if self._is_undeclared(name, graph)]
-
-    def _check_plain_functions(self, graph: TrackedGraphRun, names: Iterable[str]) -> None:
-        """Stop the run before a task that may call these undeclared functions, if such a tool may not run."""
-        if graph is self.root and self._transaction.graph_tools.has_tool_node:
-            # Its tools are reported, and it lets the model correct a name that it has made up.
-            return
-        for name in names:
-            self._innermost_scope().check_undeclared(name)
-
-    def _record_plain_functions(self, graph: TrackedGraphRun, names: Iterable[str]) -> None:
-        """Record the undeclared functions among the model's calls that a node has made, or may have made."""
-        for name in names:
-            # A tool of the graph's ``ToolNode`` would have been reported, so a limit or a reviewer has answered for it.
-            if not self._transaction.graph_tools.is_own(name) and self._is_undeclared(name, graph):
-                self._innermost_scope().record_undeclared(name, has_run=True)
-
-    def _is_undeclared(self, name: str, graph: TrackedGraphRun) -> bool:
-        is_built_in = any(name == tool.name for tool in KeepOpenMiddleware.tools)
-        is_declared = self._transaction.graph_tools.is_declared(name, in_subgraph=graph is not self.root)
-        return not (is_built_in or is_declared)
-
-    def _counts_as_read(self, name: str) -> bool:
-        # As a task of a block's graph starts, the current scope is still that block's.
-        return self.countermand_scope.counts_as_read(name) or self._innermost_scope().counts_as_read(name)
-
-    def _innermost_scope(self) -> CallScope:
-        scope = current_scope()
-        return scope if isinstance(scope, CallScope) else self.countermand_scope
-
     def _pause_for_approval(self, attempt: _TaskAttempt) -> None:
         """Interrupt a task that ends although a call within it waits for an approval or a provider.
 
@@ -713,40 +622,49 @@ class TaskTracker(GraphCallbackHandler):
     def _record_pause(self, attempt: _TaskAttempt, interrupt: GraphInterrupt) -> None:
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
+        attempt.children.parent_stopped()
         if caller := self._caller_of(attempt):
-            # An approval raises where the plain code does not. The caller's own ``except`` may take that for an error,
-            # which no callback shows, and its retry must not double an effect.
-            is_for_call = any(map(waits_for_call, interrupt.args[0]))
-            caller.children.set_paused(cast("ChildTaskId", position[-1].child), may_be_retried=is_for_call)
+            caller.children.set_paused(cast("ChildTaskId", position[-1].child))
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
+            outer = attempt.task.outer
+            if outer and attempt.graph.resumable and any(map(waits_for_call, interrupt.args[0])):
+                # An approval raises where the plain code does not, so an ``except`` may take it for an error.
+                outer.pause = outer.pause or tuple(interrupt.args[0])
         # A graph with a thread of its own returns at its interrupt, and the run goes on.
         if not any(segment.graph.startswith(DETACHED) for segment in position):
             self.pauses.task_paused(attempt.agent_node, interrupt)
         if _is_in_handler(attempt) or attempt.task.is_left_over or not attempt.graph.resumable:
             return
         path = attempt.agent_node.agent.path
-        self._call_log.unfinished.task_paused(position, path)
+        self._unfinished.task_paused(position, path)
         if is_breakpoint(interrupt):
             for number in attempt.children.subgraphs:
                 self.at_breakpoints.append(SubgraphRun(position, number, path, namespace_of(attempt.id, number)))
 
+    def _notice_retry(self, parent_id: UUID | None, tags: Sequence[str] | None) -> None:
+        """Unclaim the calls of the earlier attempts of ``with_retry()``, which takes even an interrupt for an error."""
+        if parent_id and any(tag.startswith(_RETRY_TAG) for tag in tags or ()):
+            attempt = self._within.get(parent_id)
+            if attempt and attempt.task.pause is None:
+                self._record_failure(parent_id)
+
     def _record_failure(self, run_id: UUID) -> None:
-        """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
+        """Unclaim the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
         attempt = self._within.get(run_id)
         if attempt is None or attempt.task.is_left_over:
             # After a timeout, the failure of an attempt may be reported when the next one has begun.
             return
         if attempt.run_id == run_id:
             attempt.task.has_failed = True
-            self._call_log.task_failed(attempt.task.position)
+            self._calls.task_failed(attempt.task.position)
             if caller := self._caller_of(attempt):
                 caller.children.set_failed(cast("ChildTaskId", attempt.task.position[-1].child))
             return
-        # Only a part of the task has failed, so only the calls and subgraphs within that part are released.
-        for inner, release in attempt.task.on_failure:
+        # Only a part of the task has failed, so only the calls and subgraphs within that part are unclaimed.
+        for inner, unclaim in attempt.task.on_failure:
             if self._is_within(inner, run_id):
-                release()
+                unclaim()
 
     def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
         """Whether one LangChain run is another, or takes place within it."""
@@ -769,21 +687,6 @@ def _has_structured_response(output: object) -> bool:
 def _is_in_handler(attempt: _TaskAttempt) -> bool:
     """Whether a task is part of an error handler. That need not run again: its node may succeed on resume."""
     return any(segment.path.startswith(HANDLER) for segment in attempt.task.position)
-
-
-def _last_calls(
-    messages: Sequence[object], last_response: AIMessage | None
-) -> tuple[Sequence[ToolCall], dict[str | None, ToolMessage]]:
-    """Return the calls of a model's last message, and the answers that some of them have by their ids."""
-    answers: dict[str | None, ToolMessage] = {}
-    for message in reversed(messages):
-        if isinstance(message, AIMessage):
-            return message.tool_calls, answers
-        if not isinstance(message, ToolMessage):
-            break
-        answers[message.tool_call_id] = message
-    # The graph keeps its messages under another key.
-    return (last_response.tool_calls if last_response else ()), {}
 
 
 def _only_call(inputs: object) -> str | None:

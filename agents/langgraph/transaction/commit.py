@@ -21,21 +21,19 @@ The coroutines run on the engine's loop.
 
 from dataclasses import replace
 
-from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, report_of_run
-from countermand.agents.langgraph.deduplication.call_log import CallLog
-from countermand.agents.langgraph.deduplication.call_record import CallRecord
-from countermand.agents.langgraph.deduplication.refused_calls import replacements_in, unresolved_refusals
-from countermand.agents.langgraph.deduplication.suspected_duplicates import duplicated_fallbacks
+from countermand.agents.langgraph.table.call_table import CallTable
+from countermand.agents.langgraph.table.refusals import replacements_in, unresolved_refusals
+from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.run_state import RunState
+from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, SagaFailed, TemporalUnreachable, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaReport, SagaState
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport, SagaState
 from countermand.saga.pipeline.spans import mark_failed, mark_saga_state
-from countermand.saga.policy.limits import why_incomplete
 
 KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
 
@@ -76,7 +74,7 @@ async def _finish(transaction: Transaction, error: BaseException | None, caller:
         return transaction.finish(_outcome_of_repeat(transaction.request.original_outcome, failure))
 
     # A block may contain several graph runs. If one of them is still active, the block has ended too early to pause.
-    was_interrupted = bool(transaction.call_log.paused) and not transaction.active_runs
+    was_interrupted = bool(transaction.run_state.graphs.paused) and not transaction.active_runs
     if was_interrupted and failure is None and transaction.saga_client.ended is None:
         return transaction.finish(await _pause(transaction))
 
@@ -88,9 +86,6 @@ async def _finish(transaction: Transaction, error: BaseException | None, caller:
     report = await _end_saga(transaction, cause, error, caller)
     finished = transaction.finish(await _describe_outcome(transaction, report, cause))
     await _inform_threads(transaction, replace(finished, failure=failure), caller)
-    if transaction.call_log.finishes:
-        # This transaction has resumed the run of a saga that had stopped after its pivot.
-        return transaction.finish(await _end_first_part(transaction, report, cause))
     return finished
 
 
@@ -142,8 +137,8 @@ async def _end_saga(
 ) -> SagaReport | None:
     """Commit the saga, or stop it for a ``cause``. Returns its report; None if the run ends as one without a saga."""
     saga_client = transaction.saga_client
-    call_log = transaction.call_log
-    has_nothing_to_report = not (call_log.records or call_log.requested_outcome.failed_check)
+    run_state = transaction.run_state
+    has_nothing_to_report = not (run_state.calls.records or run_state.requested_outcome.failed_check)
 
     # An idempotency key starts the saga before any call. If the run then fails without having made a call, its caller
     # gets what it would have got without a key: no report.
@@ -161,19 +156,16 @@ async def _end_saga(
     # Temporal has no report. If the caller gets an error anyway, it needs none, except to learn of a failed check.
     if error is not None:
         return None
-    if transaction.state.failure is not None and not call_log.requested_outcome.failed_check:
+    if transaction.state.failure is not None and not run_state.requested_outcome.failed_check:
         return None
     if saga_client.started:
         raise CountermandError(f"Temporal no longer has saga {saga_client.id}: check its effects by hand")
     if cause is None or has_nothing_to_report:
         return None
-    if call_log.finishes:
-        # The run's first saga has effects, so "compensated" would be untrue. ``_end_first_part`` builds the report.
-        return None
 
     # No call has reached Temporal, as when all had invalid arguments. The caller must still learn of the cause.
-    cause = cause.model_copy(update={"undeclared": tuple(sorted(call_log.undeclared))})
-    state = SagaState.PARTLY_COMPENSATED if call_log.undeclared else SagaState.COMPENSATED
+    cause = cause.model_copy(update={"undeclared": tuple(sorted(run_state.undeclared))})
+    state = SagaState.PARTLY_COMPENSATED if run_state.undeclared else SagaState.COMPENSATED
     return SagaReport(id=saga_client.id, state=state, cause=cause)
 
 
@@ -183,11 +175,11 @@ async def _send_end(
     """Send the request that ends the saga, and wait for its outcome. ``error`` is what the run itself has raised."""
     saga_client = transaction.saga_client
     try:
-        if transaction.call_log.has_unsent_undeclared or (cause and _needs_state_after_failure(transaction)):
+        if transaction.run_state.has_unsent_undeclared or (cause and _needs_state_after_failure(transaction)):
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
             ending = saga_client.end(
-                cause, transaction.request.answer, decisions, replacements_in(transaction.call_log.records)
+                cause, transaction.request.answer, decisions, replacements_in(transaction.calls.records)
             )
             await transaction.progress.show_during(ending, caller, is_delayed=lambda: cause is not None)
     except CountermandError as problem:
@@ -203,7 +195,7 @@ def _needs_state_after_failure(transaction: Transaction) -> bool:
 
     If its effects stay, after a pivot or by the ``rollback`` option, a later run may resume it from that state.
     """
-    has_pivot = any(record.is_pivot for record in transaction.call_log.records)
+    has_pivot = any(record.is_pivot for record in transaction.calls.records)
     return has_pivot or not transaction.options.is_strict
 
 
@@ -216,7 +208,7 @@ async def _describe_outcome(
         return TransactionFinished(failure)
 
     if report.state is SagaState.COMMITTED:
-        _log_missing_calls(transaction.call_log, report.id)
+        _log_missing_calls(transaction.calls, report.id)
         return TransactionFinished(failure, report)
 
     is_only_incomplete = False
@@ -227,9 +219,9 @@ async def _describe_outcome(
     return TransactionFinished(failure, report, texts.notice, texts.details, is_only_incomplete)
 
 
-def _log_missing_calls(call_log: CallLog, saga_id: str) -> None:
+def _log_missing_calls(calls: CallTable, saga_id: str) -> None:
     """Warn of the refusals with which a saga has committed. Nothing is missing if another call has replaced one."""
-    for call in unresolved_refusals(call_log.records):
+    for call in unresolved_refusals(calls.records):
         if call.refusal:
             logger.warning(
                 "saga %s committed without a call that was refused: %s", saga_id, masked_for_log(call.refusal)
@@ -249,37 +241,12 @@ async def _inform_threads(transaction: Transaction, finished: TransactionFinishe
             )
 
 
-async def _end_first_part(
-    transaction: Transaction, rest: SagaReport | None, cause: RollbackCause | None
-) -> TransactionFinished:
-    """Return the joint outcome of a run that has two sagas, and commit the first if the second has succeeded.
-
-    The first saga has stopped after its pivot, and the run was then resumed in this transaction. ``rest`` is the report
-    of this transaction's saga, and ``cause`` is this process's reason not to commit it.
-    """
-    if cause is None and rest is not None and rest.state not in LASTING:
-        # The saga itself has refused to commit.
-        cause = rest.cause
-
-    first_id = transaction.call_log.finishes
-    effects_stay = cause is None or cause.kept
-    if effects_stay:
-        await transaction.saga(first_id).finish_by(transaction.saga_client.id)
-
-    report = await report_of_run(await transaction.engine.client(), first_id)
-    # The report may still have the cause for which the first saga has stopped, and ours is newer. A report without
-    # any cause is that of a run that has committed.
-    if not effects_stay and report.cause:
-        report = report.model_copy(update={"cause": cause})
-    return await _describe_outcome(transaction, report, cause)
-
-
 # The reasons against a commit.
 
 
 def _why_not_commit(transaction: Transaction, error: BaseException | None) -> RollbackCause | None:
     """Return the most serious reason against a commit, if there is any. For a ``kept`` cause, nothing is undone."""
-    requested = transaction.call_log.requested_outcome
+    requested = transaction.run_state.requested_outcome
     is_cancelled = error is not None and not isinstance(error, Exception)
     if is_cancelled:
         return _STOPPED
@@ -292,11 +259,9 @@ def _why_not_commit(transaction: Transaction, error: BaseException | None) -> Ro
         return RollbackCause(kind=CauseKind.ABORTED, message=requested.abort_reason)
 
     if incomplete := _find_incomplete_work(transaction):
-        # Only a saga that exists and has effects can be kept. The call log alone may have those of an earlier saga.
-        has_effects = transaction.saga_client.started and bool(transaction.call_log.effects())
-        must_undo = transaction.options.is_strict or any(duplicated_fallbacks(transaction.call_log))
-        return incomplete.model_copy(update={"kept": has_effects and not must_undo})
-    return _why_refused(transaction) or _why_all_or_none_fails(transaction)
+        is_kept = bool(transaction.calls.effects()) and not transaction.options.is_strict
+        return incomplete.model_copy(update={"kept": is_kept})
+    return _why_refused(transaction)
 
 
 def _cause_of(error: Exception) -> RollbackCause:
@@ -311,54 +276,55 @@ def _cause_of(error: Exception) -> RollbackCause:
 
 def _find_incomplete_work(transaction: Transaction) -> RollbackCause | None:
     """Return what is missing from the work of a run that has returned without an error."""
-    call_log = transaction.call_log
-    if transaction.active_runs or call_log.is_midway():
+    calls = transaction.calls
+    if transaction.active_runs or calls.is_midway():
         return _STOPPED
-    if cause := why_unfinished(call_log):
+    if cause := why_unfinished(transaction.run_state):
         return cause
-    if lost := call_log.lost_effects():
+    if lost := calls.lost_effects():
         if lost[0].dropped:
             message = f"a middleware or a handoff has dropped the result of {lost[0].tool}, which was not called again"
             advice = "list a handoff tool in wrap(reads=[...]), so that the model reads the other results first"
             return RollbackCause(kind=CauseKind.NOT_COMMITTED, message=message, advice=advice)
         message = f"the part of the run that called {lost[0].tool} failed, or was repeated without that call"
-        return RollbackCause(kind=CauseKind.NOT_COMMITTED, message=message, advice=_advice_on_lost_effects(call_log))
+        advice = _advice_on_lost_effects(transaction.run_state)
+        return RollbackCause(kind=CauseKind.NOT_COMMITTED, message=message, advice=advice)
     return None
 
 
-def _advice_on_lost_effects(call_log: CallLog) -> str:
+def _advice_on_lost_effects(run_state: RunState) -> str:
     """Suggest ``may_end_early`` if the lost effects are those of an agent that has stopped early and was run again."""
-    for stop in call_log.unfinished.continued:
-        if any(stop.is_in_graph_of(record.position) for record in call_log.lost_effects()):
+    for stop in run_state.unfinished.continued:
+        if any(stop.is_in_graph_of(record.position) for record in run_state.calls.lost_effects()):
             return f"{stop.reason}; {stop.advice}"
     return ""
 
 
-def why_unfinished(call_log: CallLog) -> RollbackCause | None:
+def why_unfinished(run_state: RunState) -> RollbackCause | None:
     """Return why the run was not seen to finish; None if no agent has stopped early, and no task still waits."""
-    unfinished = call_log.unfinished
+    unfinished = run_state.unfinished
     if unfinished.stops:
         stop = unfinished.stops[0]
-        return _cause_by_effects(call_log, CauseKind.ABORTED, stop.reason, stop.advice)
+        return _cause_by_effects(run_state.calls, CauseKind.ABORTED, stop.reason, stop.advice)
     if unfinished.waiting:
         message = f"the run had stopped at {unfinished.waiting[0]}, and has ended without continuing there"
         advice = f"let GraphInterrupt pass through your own except clauses; {KEEP_NODES}"
-        return _cause_by_effects(call_log, CauseKind.NOT_COMMITTED, message, advice)
+        return _cause_by_effects(run_state.calls, CauseKind.NOT_COMMITTED, message, advice)
     return None
 
 
 def _why_refused(transaction: Transaction) -> RollbackCause | None:
     """Return the first refusal that no later call has made up for, if refusals roll this transaction back."""
-    call_log = transaction.call_log
-    refused = call_log.refused()
+    calls = transaction.calls
+    refused = calls.refused()
     if not refused or not transaction.options.is_strict:
         return None
     first = refused[0]
     message = first.refusal or f"{first.tool} was interrupted, and the run has ended without it"
-    return _cause_by_effects(call_log, CauseKind.REFUSED, message, _advice_on_refusal(call_log, first))
+    return _cause_by_effects(calls, CauseKind.REFUSED, message, _advice_on_refusal(calls, first))
 
 
-def _advice_on_refusal(call_log: CallLog, refused: CallRecord) -> str:
+def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
     """Suggest the declaration with which the run would have committed although this call was refused.
 
     Say plain code was refused ``book(hotel="Ritz")``, and ``book(hotel="Plaza")`` then succeeded. The advice is to
@@ -371,7 +337,7 @@ def _advice_on_refusal(call_log: CallLog, refused: CallRecord) -> str:
         'pass rollback="on_error"'
     )
     # These are the tool's successful calls that were made after the refusal.
-    reactions = [record for record in call_log.effects() if refused.identity in record.preceding.refused]
+    reactions = [record for record in calls.effects() if refused.identity in record.preceding.refused]
     had_valid_arguments = bool(refused.fingerprint)
     if not (reactions and had_valid_arguments):
         return if_independent
@@ -380,22 +346,11 @@ def _advice_on_refusal(call_log: CallLog, refused: CallRecord) -> str:
     return f"if a later call of {refused.tool} may replace it, declare alternatives={names}; {if_independent}"
 
 
-def _cause_by_effects(call_log: CallLog, kind: CauseKind, message: str, advice: str) -> RollbackCause:
+def _cause_by_effects(calls: CallTable, kind: CauseKind, message: str, advice: str) -> RollbackCause:
     """Build a cause of this kind; or of the kind ``NO_EFFECT``, if the run has had no effect.
 
     A rollback that undoes nothing leaves the graph's own answer true, so the caller may still get that answer.
     """
-    if not call_log.effects():
+    if not calls.effects():
         return RollbackCause(kind=CauseKind.NO_EFFECT, message=message)
     return RollbackCause(kind=kind, message=message, advice=advice)
-
-
-def _why_all_or_none_fails(transaction: Transaction) -> RollbackCause | None:
-    """Check the policy's ``all_or_none`` here, if the transaction has no workflow that would check it at the commit.
-
-    This matters for a run that was resumed after its pivot and has made no further call. The calls of its first saga,
-    in ``inherited_spending``, may still lack a tool that the rule requires together with them.
-    """
-    if transaction.saga_client.started:
-        return None
-    return why_incomplete(transaction.options.policy or Policy(), transaction.earlier.inherited_spending.tools)

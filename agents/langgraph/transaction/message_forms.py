@@ -12,7 +12,7 @@ conversation in which a tool call has no answer, and each has its own form for t
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
 
 
 class _Call(NamedTuple):
@@ -120,3 +120,18 @@ def _field(item: object, name: str) -> Any:  # noqa: ANN401 - the providers defi
     if isinstance(item, Mapping):
         return cast("Mapping[str, object]", item).get(name)
     return getattr(item, name, None)
+
+
+def last_calls(
+    messages: Sequence[object], last_response: AIMessage | None
+) -> tuple[Sequence[ToolCall], dict[str | None, ToolMessage]]:
+    """Return the calls of a model's last message, and the answers that some of them have by their ids."""
+    answers: dict[str | None, ToolMessage] = {}
+    for message in reversed(messages):
+        if isinstance(message, AIMessage):
+            return message.tool_calls, answers
+        if not isinstance(message, ToolMessage):
+            break
+        answers[message.tool_call_id] = message
+    # The graph keeps its messages under another key.
+    return (last_response.tool_calls if last_response else ()), {}

@@ -14,7 +14,6 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 
-from countermand.agents.langgraph.deduplication.across_sagas import first_part_of, report_of_run, rest_of
 from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
@@ -23,10 +22,8 @@ from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import LASTING, SagaReport, SagaState, keeps_calls, only_watches
-from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
@@ -60,10 +57,6 @@ class OutcomeTexts(NamedTuple):
 
 async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
     """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
-    first_id = first_part_of(report.id)
-    if first_id != report.id and report.state not in LASTING:
-        # Only the rest of a run was undone. Its calls up to the pivot remain.
-        report = await report_of_run(await transaction.engine.client(), first_id)
     principal = transaction.saga_client.start.principal
     request = NoticeRequest(report=report, principal=principal, thread_id=transaction.threads.first_id, earlier=earlier)
     # A run without a step may never have connected.
@@ -76,19 +69,10 @@ async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: b
 
 async def read_steps(client: Client, report: SagaReport) -> tuple[list[RecordedStep], Toolset]:
     """Read a saga's calls and their tools from its history, as far as possible. A report has no arguments."""
-    steps: list[RecordedStep] = []
-    tools: dict[str, ToolSpec | None] = {}
-    keys = [*filter(None, (parse_key(step.key) for step in report.steps))]
     with suppress(TemporalError, CountermandError, TimeoutError):  # The names alone still tell the truth.
         async with asyncio.timeout(_READ_SECONDS):
-            # The report of a continued run has the steps of two sagas.
-            for saga_id in (report.id, rest_of(report.id)):
-                if any(key.is_of(saga_id) for key in keys):
-                    own_steps = await all_steps(client, saga_id)
-                    steps += own_steps
-                    own_tools = await tools_for(client, saga_id)
-                    tools |= {step.tool: own_tools.find(step.tool) for step in own_steps}
-    return steps, Toolset(recorded=tools.get)
+            return await all_steps(client, report.id), await tools_for(client, report.id)
+    return [], Toolset()
 
 
 def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:

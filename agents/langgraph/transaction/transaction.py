@@ -26,12 +26,14 @@ from langgraph.runtime import get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.agents.langgraph.approvals import TextApprovalPrompt
-from countermand.agents.langgraph.deduplication.across_sagas import EarlierSagas, KeyedRequest, claim
-from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.graph_tools import GraphTools
 from countermand.agents.langgraph.options import TransactionOptions, nest
+from countermand.agents.langgraph.table.attempts import ToolAttemptResult
+from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionBuffer
+from countermand.agents.langgraph.transaction.earlier_sagas import EarlierSagas
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
+from countermand.agents.langgraph.transaction.keyed_requests import KeyedRequest, claim
 from countermand.agents.langgraph.transaction.progress import SagaProgress
 from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
@@ -185,7 +187,9 @@ class Transaction:
         saga_client: The saga's client. A run that continues an earlier saga replaces it.
         served: Set if a worker makes the run for a turn.
         recorder: Set if the run is recorded or replayed.
-        call_log: The calls that were made, so that a repeat of a call gets its result.
+        run_state: What the saga stores for a run that resumes this one.
+        calls: Its table of calls.
+        refused_attempts: What the tools of refused calls have raised or returned, by the identities of those calls.
         graph_tools: The tools of the graph that is running.
         reads: What the run has read, as far as the policy needs to know.
         decisions: The model calls and local refusals that the next request reports to the saga.
@@ -212,7 +216,9 @@ class Transaction:
         self.served: ServedRunState | None = None
         self.recorder: RunRecorder | None = None
 
-        self.call_log = CallLog()
+        self.run_state = RunState()
+        self.calls = self.run_state.calls
+        self.refused_attempts: dict[str, ToolAttemptResult] = {}
         self.graph_tools = GraphTools(engine.activities.registry)
         self.reads = ReadTracker(self.graph_tools)
         self.decisions = AuditDecisionBuffer(engine)
@@ -300,9 +306,9 @@ class Transaction:
         keep_open = self.options.keep_open
         if keep_open is None:
             return None
-        if self.call_log.requested_outcome.is_requested:
+        if self.run_state.requested_outcome.is_requested:
             return None
-        effects = self.call_log.effects()
+        effects = self.calls.effects()
         if not effects:
             return None
         if any(effect.is_pivot for effect in effects):
@@ -397,8 +403,8 @@ class Transaction:
 
     def record_undeclared(self, name: str) -> None:
         """Tell the saga that a tool runs outside it, so that a rollback after a crash does not claim to be complete."""
-        is_new = name not in self.call_log.undeclared
-        self.call_log.undeclared.add(name)
+        is_new = name not in self.run_state.undeclared
+        self.run_state.undeclared.add(name)
         # A served run saves its state before such a tool by itself.
         if is_new and not (self.served or self.is_finished):
             saving = self.engine.submit(self.save())
@@ -437,10 +443,6 @@ class Transaction:
 
     def act_for(self, principal: Principal) -> Principal:
         """Set the input with which the saga will start; or, once it has started, check that it has this principal."""
-        if self.call_log.finishes:
-            # This saga completes the run of one that has stopped after its pivot, and must have the same principal.
-            # ``continue_for`` has put that principal into ``start``, so we compare before ``start`` is replaced.
-            self.check_principal(principal)
         if not self.saga_client.started:
             self.saga_client.start = ApplicationSagaInput(
                 lease=self._lease,
@@ -448,7 +450,6 @@ class Transaction:
                 principal=principal,
                 thread=self.threads.first_id,
                 earlier=self.earlier.policy_state,
-                inherited_spending=self.earlier.inherited_spending,
                 rollback=self.options.rollback,
                 traceparent=traceparent_of(self.span),
             )
@@ -485,7 +486,7 @@ class Transaction:
         """
         if self.saga_client.started or self.saga_client.ended:
             return False
-        return not self.call_log.is_empty or self.reads.read_untrusted or self.decisions.announce_step
+        return not self.run_state.is_empty or self.reads.read_untrusted or self.decisions.announce_step
 
     async def begin(self, find_principal: Callable[[], Awaitable[Principal]], caller: WaitingCaller) -> None:
         """Start the saga without a step. ``find_principal`` is used if no task has applied the options yet."""
@@ -498,12 +499,12 @@ class Transaction:
         await self.saga_client.hold()
 
     async def save(self, *, pause: bool = False) -> None:
-        """Send the call log to the saga, if there is one. With ``pause``, the saga then waits to be resumed."""
+        """Send the run's state to the saga, if there is one. With ``pause``, the saga then waits to be resumed."""
         if self.saga_client.started:
             await self._send_client_state(self._resume_within if pause else None)
 
     async def pause_for_message(self) -> None:
-        """Send the call log to the saga, which then waits up to ``keep_open`` for its thread's next message."""
+        """Send the run's state to the saga, which then waits up to ``keep_open`` for its thread's next message."""
         await self._send_client_state(self.options.keep_open, for_message=True)
 
     async def _send_client_state(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
@@ -514,7 +515,7 @@ class Transaction:
         """
         # An earlier request without a deadline must not overtake a pause.
         async with self._saving, self.decisions.sending() as decisions:
-            with self.call_log.sending() as state_delta:
+            with self.run_state.sending() as state_delta:
                 seen = self.reads.state()
                 pause = PauseRequest(
                     state_delta=state_delta, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions

@@ -213,7 +213,7 @@ class ReplayDriver:
             update={"messages": with_changes, "part_of_graph": parts_of_graph(player.all_runs)}
         )
         for transaction in conversation.transactions if conversation else ():
-            run.undeclared.update(transaction.call_log.undeclared)
+            run.undeclared.update(transaction.run_state.undeclared)
         await observed.wait_for_sagas(cancel_open=True)
         return observed.saga_ids[earlier_sagas:]
 

@@ -99,9 +99,11 @@ class Option(StrEnum):
     """What varies in a call of ``hold`` is an injected argument, so that the calls of a ``Send`` look equal."""
     ROUTER = auto()
     """A node is followed by a conditional edge, which is a site for faults."""
+    SUMMARIZES = auto()
+    """Before each turn of an agent, a middleware removes all its calls and results but the last."""
 
 
-Tool = Literal["book", "rent", "hold", "pay", "mail", "notify"]
+Tool = Literal["book", "rent", "hold", "pay", "mail", "notify", "charge"]
 """``world`` says how they differ."""
 
 

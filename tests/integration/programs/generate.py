@@ -100,6 +100,13 @@ def generate(seed: int, *, is_served: bool = False, rollback: RollbackMode = "on
     has_models_call = any(part.kind is Kind.CALL and above[-1].kind is Kind.TURN for part, above in program.walk())
     if draw.random() < 0.3 and has_models_call:
         case = _with_correction(case)
+    # An edited message may try the declined card again, where the judge expects the result of the other.
+    if draw.random() < 0.15 and case.user.sequel != "edit":
+        case = replace(case, program=case.program.map(_with_fallbacks))
+    if draw.random() < 0.3 and not case.program.has(Option.HANDOFF):
+        case = replace(
+            case, program=_with_options(case.program, lambda part: part.kind is Kind.AGENT, Option.SUMMARIZES)
+        )
     return case
 
 
@@ -144,6 +151,8 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
             program = _with_options(program, lambda part: part.kind is Kind.AGENT, Option.REVIEW, edit)
     # The questions of a graph with its own thread would not reach the user.
     program = case.program if program.has(Option.OWN_THREAD) else program
+    # The judge of a chat reads its whole transcript.
+    program = _without(program, Option.SUMMARIZES)
     if not case.faults:
         # On a busy machine, a timeout is a fault.
         program = _without(program, Option.TIMEOUT)
@@ -275,6 +284,15 @@ def _with_correction(case: Case) -> Case:
 
     faults = (*case.faults, Fault(Trouble.REFUSAL, PROVIDER))
     return replace(case, program=case.program.map(with_one_tool), faults=faults)
+
+
+def _with_fallbacks(code: Part) -> Part:
+    """Let code pay with a card that is declined at first, and then with another."""
+    has_card = [each.kind is Kind.CALL and each.tool == "book" and code.kind is not Kind.TURN for each in code.body]
+    body = (
+        replace(each, tool="charge") if is_card else each for each, is_card in zip(code.body, has_card, strict=True)
+    )
+    return replace(code, body=tuple(body))
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

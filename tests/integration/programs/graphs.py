@@ -15,7 +15,14 @@ from typing import Annotated, Any, Protocol, TypedDict, TypeVar
 
 from langchain.agents import create_agent, middleware
 from langchain.tools import ToolRuntime
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    HumanMessage,
+    RemoveMessage,
+    ToolMessage,
+    convert_to_messages,
+)
 from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import NodeTimeoutError
@@ -29,7 +36,7 @@ from countermand.testing import OfflineModel
 from order_desk.handoffs import handoff, next_agent
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
 from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of
-from tests.integration.programs.world import NODE_TIMEOUT, Transient, World
+from tests.integration.programs.world import NODE_TIMEOUT, OTHER_CARD, Declined, Transient, World
 
 T = TypeVar("T")
 
@@ -250,7 +257,10 @@ class Builder:
         if suffix:
             args["suffix"] = suffix
         with self._world.calling():
-            receipt = await self._invoke(self._tools[tool], args)
+            try:
+                receipt = await self._invoke(self._tools[tool], args)
+            except Declined:
+                receipt = await self._invoke(self._tools[tool], args | {"item": item + OTHER_CARD})
         return QUEUED if tool == "notify" else receipt
 
     async def _try(self, part: Part, tag: str) -> list[str]:
@@ -469,7 +479,13 @@ class Builder:
                 await self._process.reach(f"before {turn.id}")
             return response
 
-        layers: list[Any] = []
+        def summarize(state: Any, _runtime: object) -> dict[str, object]:
+            work = _since_start(state["messages"])
+            earlier = work[len([*takewhile(lambda each: each.type == "tool", work)]) + 1 :]
+            self._world.forgotten.update(receipts_in({"messages": earlier}))
+            return {"messages": [RemoveMessage(message.id) for message in earlier]}
+
+        layers: list[Any] = [middleware.before_model(summarize)] if Option.SUMMARIZES in agent.options else []
         if Option.RETRY in agent.options:
             retries: Any = {"retry_on": TRANSIENT, "on_failure": "error", "initial_delay": 0, "max_retries": _ATTEMPTS}
             layers += [middleware.ModelRetryMiddleware(**retries), middleware.ToolRetryMiddleware(**retries)]

@@ -15,7 +15,7 @@ from temporalio.client import WorkflowExecutionStatus
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
 from countermand.agents.messages import NoticeKind, is_notice
-from countermand.saga.model.reports import CauseKind, ResidualStatus, keeps_calls
+from countermand.saga.model.reports import CauseKind, ResidualStatus, RollbackCause, keeps_calls
 from countermand.saga.pipeline.attempts import CALLER_LEFT
 from tests.integration.programs.case import (
     PROVIDER,
@@ -173,10 +173,8 @@ class _Trial:
         # The irreversible effects of a revoked run, which its replay may either use or repeat with an approval.
         self._reusable: set[str] = set()
         self._revoked: set[str] = set()
-        self._is_revocable = True
-        # What a stopped run of the current request has left, and the id of its saga.
-        self._carried: set[str] = set()
-        self._stopped_saga = ""
+        # The cause for which the current request was last kept.
+        self._kept_for: RollbackCause | None = None
         self._last_ending = Ending()
         # The line of the trace at which a chat's current turn begins.
         self._turn_begins_at = 0
@@ -268,9 +266,6 @@ class _Trial:
         if user.durability == "exit":
             # The thread has no checkpoint from before the calls.
             return
-        if user.on_fork == "undo" and not self._is_revocable:
-            # The part before a pivot that has stopped its saga stays in effect, and a notice says so.
-            return
         if user.sequel == "replay" and user.on_fork == "tell":
             self._deliver(Request(None, checkpoints[user.choice % len(checkpoints)]), FIRST_MESSAGE, reuses=True)
             return
@@ -289,21 +284,20 @@ class _Trial:
         """Send a request, and go on as its user would. With ``reuses``, equal calls get the results of kept effects."""
         if self._case.user.has_key and request.checkpoint is None:
             request = replace(request, key=uuid.uuid4().hex)
-        self._carried = set()
+        self._kept_for = None
         self._world.answered.clear()
         ending = self._user.send(request)
         outcome = self._check(ending, message, reuses=reuses)
         was_stopped = outcome is Outcome.NEEDS_ATTENTION or (outcome is Outcome.KEPT and ending.error is not None)
         if was_stopped and self._user.can_continue and not self._user.has_ended_turn:
             # After its pivot, or if its calls were kept, a run may be taken to its end.
-            self._is_revocable = False
             outcome = self._check(self._user.send(Request(None)), message, reuses=reuses)
         if outcome in {Outcome.COMMITTED, Outcome.KEPT} and request.key is not None:
             before = self._world.receipts
             ending = self._user.send(request)
             if self._world.receipts != before:
                 raise _Wrong(Outcome.DOUBLE_EFFECT, "a repeated request has had an effect")
-            if ending.error is not None and outcome is Outcome.COMMITTED and not self._carried:
+            if ending.error is not None and outcome is Outcome.COMMITTED:
                 raise _Wrong(Outcome.INTERNAL_EXCEPTION, f"a repeated request raises {ending.error!r}")
         return outcome
 
@@ -341,7 +335,7 @@ class _Trial:
         if state is SagaState.COMMITTED or (state is None and ending.error is None):
             if ending.error is not None and not is_cancelled:
                 raise _Wrong(Outcome.FALSE_REPORT, f"its saga has committed, but it raises {ending.error!r}")
-            is_first_saga = not ((self._kept and not self._case.chat) or self._carried or self._revoked)
+            is_first_saga = not ((self._kept and not self._case.chat) or self._revoked)
             self._check_effects(wanted, ending, report if is_first_saga else None)
             self._kept = self._world.receipts
             self._open_message = None
@@ -353,13 +347,9 @@ class _Trial:
     def _final_report(self, ending: Ending) -> SagaReport | None:
         """The report once no undo is under way. The program's own error has none, and says that nothing remains."""
         report = ending.report
-        if (
-            report is None
-            and isinstance(ending.error, asyncio.CancelledError)
-            and self._world.receipts != self._kept | self._carried
-        ):
+        if report is None and isinstance(ending.error, asyncio.CancelledError) and self._world.receipts != self._kept:
             # A cancel says nothing, so the application has to look.
-            report = self._sagas.report(self._world.sagas[-1].removesuffix("-rest"))
+            report = self._sagas.report(self._world.sagas[-1])
         deadline = time.monotonic() + 60
         while report and report.state is SagaState.COMPENSATING:
             if time.monotonic() > deadline:
@@ -409,23 +399,21 @@ class _Trial:
             effect for effect in (tally(self._world.receipts) - at_most).elements() if "(other" not in effect
         ]:
             raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} are kept")
-        made = self._world.receipts - self._kept - self._carried
-        is_known = report.id == self._stopped_saga
-        finished = Counter(() if is_known else (step.tool for step in report.steps if step.is_finished))
+        made = self._world.receipts - self._kept
+        finished = Counter(step.tool for step in report.steps if step.is_finished)
         in_doubt = Counter(residual.tool for residual in report.residuals)
         remains = Counter(receipt.partition("(")[0] for receipt in made)
         if not finished <= remains <= finished + in_doubt:
             raise _Wrong(Outcome.FALSE_REPORT, f"kept: lists {_list(finished)}, {_list(remains)} remain")
-        self._carried |= made
-        self._stopped_saga = report.id
-        if not is_known:
+        if report.cause != self._kept_for:
             self._check_cause(replace(ending, last_message=None), report)
+        self._kept_for = report.cause
 
     def _check_remains(self, report: SagaReport | None, wanted: Counter[str]) -> None:
         """A run that has not committed leaves only what its report lists, and nothing twice."""
         if lost := self._kept - self._world.receipts:
             raise _Wrong(Outcome.FALSE_REPORT, f"its rollback has undone {sorted(lost)} of an earlier saga")
-        remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept - self._carried)
+        remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept)
         residuals = report.residuals if report else ()
         listed = Counter(residual.tool for residual in residuals)
         unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}

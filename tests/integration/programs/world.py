@@ -29,6 +29,14 @@ _WINDOW = timedelta(milliseconds=50)
 _SERIAL = re.compile("#[0-9a-f]{12}")
 
 
+OTHER_CARD = "'"
+"""Ends the item with which code calls ``charge`` again after a decline. Both calls stand for the same effect."""
+
+
+class Declined(Exception):
+    """The provider's own refusal."""
+
+
 class Transient(ConnectionError):
     """An injected error, which retries absorb."""
 
@@ -86,6 +94,7 @@ class World:
         self._ledger: dict[str, str] = {}
         self._labels: dict[str, str] = {}
         self._cancelled: set[str] = set()
+        self._declined: set[str] = set()
         self._lock = threading.RLock()
         self.by_account[self.account] = self
 
@@ -136,6 +145,12 @@ class World:
 
         A ``label`` lets ``find`` look the effect up, and does not prevent a second one.
         """
+        with self._lock:
+            if tool == "charge" and not item.endswith(OTHER_CARD) and item not in self._declined:
+                self._declined.add(item)
+                self.trace.append(f"    provider: declines {item}")
+                raise Declined(item)
+        item = item.removesuffix(OTHER_CARD)
         fault = self.fault_at(PROVIDER)
         trouble = fault and fault.trouble
         is_lost = trouble in {Trouble.LOST_ANSWER, Trouble.LOST_REQUEST}
@@ -249,7 +264,12 @@ def _declared() -> dict[Tool, BaseTool]:
         """A tool whose calls wait for the commit."""
         return _call("notify", account, item, step)
 
-    return {"book": book, "rent": rent, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
+    @compensable(undo=_release, refusals=(Declined,), alternatives=["item"])
+    def charge(account: str, item: str, step: StepContext) -> str:
+        """A tool whose provider declines each item the first time, so that code falls back on another card."""
+        return _call("charge", account, item, step)
+
+    return {"book": book, "rent": rent, "hold": hold, "pay": pay, "mail": mail, "notify": notify, "charge": charge}
 
 
 def _undeclared(name: Tool) -> BaseTool:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from langgraph.types import Command
 
-from countermand import CountermandError, TenantScope
+from countermand import TenantScope
 from countermand.runtime.databases import log_location, open_audit_log
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
@@ -105,7 +105,6 @@ async def test_a_thread_continues(travel: Deployment) -> None:
     assert len(AGENCY.keys_of("ferry")) == 2
 
 
-@pytest.mark.xfail(raises=CountermandError, reason="only the deleted history has the result of that call")
 async def test_a_thread_at_a_committed_pause_does_not_repeat_the_call_before_it(travel: Deployment) -> None:
     result = await travel.guide.ainvoke(Command(resume="opera"), thread("committed-pause"))
 

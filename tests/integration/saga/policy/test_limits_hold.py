@@ -20,7 +20,6 @@ from langgraph.types import CachePolicy
 from countermand import (
     Call,
     Countermand,
-    CountermandError,
     Limit,
     Limits,
     Money,
@@ -344,10 +343,11 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
     else:
         with pytest.raises(SagaRolledBack, match="not complete without ship_parcel"):
             graph.invoke(None, THREAD)
-    assert desk.booked == ["order 0", *(["parcel"] if last == "ship" else [])]
+    assert desk.made == ["order 0", *{"ship": ["parcel"], "book": ["extra"], "nothing": []}[last]]
+    assert desk.cancelled == []
 
 
-def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoked(sagas: Countermand) -> None:
+def test_the_rest_of_a_run_needs_no_second_payment(sagas: Countermand) -> None:
     desk = Desk(price=one_euro, alternatives=[], purchase="what")
 
     @compensable(
@@ -364,8 +364,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
     graph, _ = stopped_past_its_pivot(sagas, desk, rest, rollback="on_error", policy=PER_DAY)
     report = graph.invoke(None, THREAD).report
 
-    with pytest.raises(CountermandError, match="was completed after it had stopped"):
-        sagas.revoke(report.id, by="ada", reason="cancelled", despite_conflicts=True)
+    assert report.state is SagaState.COMMITTED
     assert desk.booked == ["delivery of order 0", "order 0"]
 
 

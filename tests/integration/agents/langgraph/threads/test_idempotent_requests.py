@@ -19,7 +19,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command
+from langgraph.types import Command, interrupt
 from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
@@ -382,3 +382,20 @@ def test_a_key_leaves_an_uploaded_file_unread(sagas: Countermand, desk: Desk) ->
         sagas.wrap(upload).invoke(io.StringIO("receipt"), config)
 
     assert desk.booked == ["invoice"]
+
+
+def test_a_keyed_copy_of_an_answer_does_not_answer_its_nodes_next_question(sagas: Countermand, desk: Desk) -> None:
+    """The run has no saga yet, and LangGraph 1.2.9 gives both questions one id."""
+
+    def node(_state: object) -> None:
+        desk.book(f"{interrupt('Where?')} {interrupt('When?')}")
+
+    def keyed(key: str) -> Any:
+        return {"configurable": {**THREAD["configurable"], "idempotency_key": key}}
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    for answer in ("Rome", "Rome", "today"):
+        graph.invoke(Command(resume=answer), keyed(answer))
+
+    assert desk.made == ["Rome today"]

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from langchain_core.messages import HumanMessage
 from langchain_core.runnables import RunnableLambda
+from langchain_core.runnables.config import ContextThreadPoolExecutor
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphInterrupt
@@ -23,6 +24,7 @@ from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefus
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 YES: Any = Command(resume="yes")
+APPROVE = {"decisions": [{"type": "approve"}]}
 AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)
 
 
@@ -333,9 +335,65 @@ def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: 
             return trip("Rome").result()
         return trip("Rome").result()
 
-    state = answer_all(sagas, try_twice, {"decisions": [{"type": "approve"}]})
+    state = answer_all(sagas, try_twice, APPROVE)
 
     assert (state, desk.made, desk.booked) == ("committed", ["seat", "fare"], ["fare", "seat"])
+
+
+@pytest.mark.parametrize("kind", ["subgraph", "approval", "runnable"])
+def test_a_child_that_starts_after_an_equal_one_has_paused_has_effects_of_its_own(
+    sagas: Countermand, desk: Desk, kind: str
+) -> None:
+    asked: list[object] = []
+
+    @irreversible(approval="always")
+    def pay(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    def trip(_state: object) -> None:
+        desk.book("seat")
+        pay("fare") if kind == "approval" else interrupt("a room too?")
+
+    def two_trips(_given: object) -> None:
+        if kind == "approval":
+            wait([first := task(trip)(None)])
+            task(trip)(None).result()
+            first.result()
+            return
+        child: Any = chain(trip) if kind == "subgraph" else RunnableLambda(lambda _: task(trip)(None).result())
+        with ContextThreadPoolExecutor(1) as one_at_a_time:
+            for future in [one_at_a_time.submit(child.invoke, GO) for _ in range(2)]:
+                future.result()
+
+    graph = sagas.wrap(chain(two_trips, checkpointer=InMemorySaver()), on_interrupt="hold")
+    result = graph.invoke(GO, THREAD)
+    while open_ids := {each.id for each in result.get("__interrupt__", ())}:
+        asked += open_ids
+        result = graph.invoke(Command(resume=dict.fromkeys(open_ids, APPROVE)), THREAD)
+
+    assert (result.report.state, desk.made.count("seat"), len(asked)) == ("committed", 2, 2)
+
+
+def test_with_retry_around_several_tasks_repeats_none_that_had_finished(sagas: Countermand, desk: Desk) -> None:
+    def travel(city: str) -> object:
+        task(name="taxi")(lambda _: desk.book("taxi"))(city).result()
+        return trip_task(desk)(city).result()
+
+    retried = RunnableLambda(travel).with_retry(wait_exponential_jitter=False)
+
+    assert (answer_all(sagas, lambda: retried.invoke("Rome")), desk.made) == ("committed", ["taxi", "seat", "room"])
+
+
+def test_an_except_around_a_subgraph_does_not_swallow_an_approval(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+
+    def travel() -> None:
+        try:
+            chain(lambda _: desk.book("flight") and None).invoke(GO)
+        except Exception:  # noqa: BLE001 - as applications do
+            chain(lambda _: desk.book("train") and None).invoke(GO)
+
+    assert (answer_all(sagas, travel, APPROVE), desk.made) == ("committed", ["flight"])
 
 
 def test_a_task_whose_interrupt_is_swallowed_is_not_committed_half_done(sagas: Countermand, desk: Desk) -> None:

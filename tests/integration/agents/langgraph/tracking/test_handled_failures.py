@@ -21,7 +21,7 @@ from langgraph.func import entrypoint, task
 from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
+from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, ToolRefused, compensable
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -255,3 +255,64 @@ def test_an_undo_may_return_the_record_that_it_has_removed(sagas: Countermand, d
         raise LookupError(open_ticket("disk full"))
 
     assert desk.cancelled == [0]
+
+
+@pytest.mark.parametrize(("before", "booked"), [([], ["soup"]), (["table"], [])])
+def test_a_models_error_that_is_caught_undoes_only_what_was_begun(
+    sagas: Countermand, desk: Desk, before: list[str], booked: list[str]
+) -> None:
+    def summarize(state: Any) -> None:
+        for what in before:
+            desk.book(what)
+        with suppress(LookupError):
+            Scripted(script=["!"]).invoke(state["messages"])
+
+    with suppress(SagaRolledBack):
+        sagas.wrap(chain(summarize, desk.agent("book:soup"))).invoke(GO)
+
+    assert desk.booked == booked
+
+
+@pytest.mark.parametrize(("answered_by", "booked"), [("the node that books", ["seat for Ada"]), ("a limit", [])])
+def test_only_the_task_that_answers_a_models_call_makes_it_with_other_arguments(
+    sagas: Countermand, desk: Desk, answered_by: str, booked: list[str]
+) -> None:
+    def answer(state: Any) -> dict[str, object]:
+        return {"messages": [ToolMessage("Noted.", tool_call_id=state["messages"][-1].tool_calls[0]["id"])]}
+
+    def book(state: Any) -> object:
+        desk.book("seat for Ada")
+        return None if answered_by == "a limit" else answer(state)
+
+    def ask_model(state: Any) -> dict[str, object]:
+        return {"messages": [Scripted(script=["book:seat"]).invoke(state["messages"])]}
+
+    nodes = [ask_model, book, answer] if answered_by == "a limit" else [ask_model, book]
+    with suppress(SagaRolledBack):
+        sagas.wrap(chain(*nodes)).invoke(GO)
+
+    assert desk.booked == booked
+
+
+@pytest.mark.parametrize("problem", ["a lost effect", "an agent that has stopped"])
+async def test_a_handled_failure_outlasts_a_run_that_is_lost(sagas: Countermand, desk: Desk, problem: str) -> None:
+    def fail(_state: object) -> None:
+        raise LookupError(desk.book("seat"))
+
+    def give_up(state: Any) -> None:
+        desk.book("seat")
+        with suppress(LookupError):
+            Scripted(script=["!"]).invoke(state["messages"])
+
+    first = chain(fail, error_handler=_ignore) if problem == "a lost effect" else give_up
+    graph = sagas.wrap(chain(first, _ignore, lambda _: None, checkpointer=InMemorySaver()))
+    lost = graph.astream(GO, THREAD, durability="sync")
+    for _ in range(2):
+        await anext(lost)
+
+    with pytest.raises(SagaRolledBack):
+        await graph.ainvoke(None, THREAD)
+    with suppress(CountermandError):
+        await lost.aclose()
+
+    assert (desk.made, desk.booked) == (["seat"], [])

@@ -3,7 +3,6 @@
 """``rollback=``: what undoes a run, and how a run is reported that has failed and stays in effect."""
 
 import uuid
-from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -30,9 +29,7 @@ from countermand import (
     irreversible,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
-from countermand.saga.recovery.terminated_saga import recover
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
-from tests.support.sagas.segments import rolled_back
 
 
 @pytest.mark.real_temporal
@@ -109,61 +106,26 @@ def test_an_abort_is_a_request_also_if_an_error_follows(sagas: Countermand, desk
 
 
 @pytest.mark.parametrize("rooms", [[], ["room"]])
-def test_an_abort_after_a_resume_does_not_claim_that_nothing_remains(
-    sagas: Countermand, desk: Desk, rooms: list[str]
-) -> None:
+def test_an_abort_after_a_resume_undoes_the_whole_run(sagas: Countermand, desk: Desk, rooms: list[str]) -> None:
     bookings = [asks("book", what=room) for room in rooms]
     model = says(asks("book", what="seat"), LookupError(), *bookings, asks("abort_transaction", reason="no"), "Sorry.")
     graph = create_agent(model, [desk.book, abort_transaction], checkpointer=InMemorySaver())
-    agent = sagas.wrap(graph, rollback="on_request")
-    with pytest.raises(LookupError):
-        agent.invoke(GO, THREAD)
-
-    with pytest.raises(SagaRolledBack) as raised:
-        agent.invoke(None, THREAD)
-
-    assert (raised.value.report.state, desk.booked) == ("partly_compensated", ["seat"])
-    assert "were not undone" in agent.get_state(THREAD).values["messages"][-1].text
-
-
-def resumable(desk: Desk, *later: Any, tools: Sequence[Any] = ()) -> Any:
-    """An agent that books a seat and fails, and whose model continues with ``later`` once it is resumed."""
-    model = says(asks("book", what="seat"), LookupError(), *later)
-    return create_agent(model, [desk.book, *tools], checkpointer=InMemorySaver())
-
-
-def test_revoking_a_resumed_run_does_not_claim_that_nothing_remains(sagas: Countermand, desk: Desk) -> None:
     with Countermand(desk.book, settings=sagas.settings, name=uuid.uuid4().hex) as own:
-        agent = own.wrap(resumable(desk, asks("book", what="room"), "Done."), rollback="on_request")
-        with pytest.raises(LookupError):
-            agent.invoke(GO, THREAD)
-        resumed = own.report(agent.invoke(None, THREAD))
-        assert resumed
-
-        revoked = own.revoke(resumed.id, by="ada", reason="not wanted")
-
-    assert (revoked.state, desk.booked) == ("partly_compensated", ["seat"])
-
-
-async def test_terminating_a_resumed_run_does_not_claim_that_nothing_remains(sagas: Countermand, desk: Desk) -> None:
-    @irreversible
-    def wire(what: str) -> None:
-        raise AssertionError(f"nobody has approved {what}")
-
-    async with Countermand(desk.book, wire, settings=sagas.settings, name=uuid.uuid4().hex) as own:
-        graph = resumable(desk, asks("book", what="room"), asks("wire", what="deposit"), tools=[wire])
         agent = own.wrap(graph, rollback="on_request")
         with pytest.raises(LookupError):
-            await agent.ainvoke(GO, THREAD)
-        paused = await own.areport(await agent.ainvoke(None, THREAD))
-        assert paused
-        client = await own.client()
+            agent.invoke(GO, THREAD)
 
-        await client.get_workflow_handle(paused.id).terminate()
-        await recover(client, paused.id)
-        await rolled_back(client, paused.id)
+        with pytest.raises(SagaRolledBack) as raised:
+            agent.invoke(None, THREAD)
 
-        assert ((await own.areport(paused.id)).state, desk.booked) == ("partly_compensated", ["seat"])
+    assert (raised.value.report.state, desk.booked) == ("compensated", [])
+    assert "Undone: book (seat)" in agent.get_state(THREAD).values["messages"][-1].text
+
+
+def resumable(desk: Desk, *later: Any) -> Any:
+    """An agent that books a seat and fails, and whose model continues with ``later`` once it is resumed."""
+    model = says(asks("book", what="seat"), LookupError(), *later)
+    return create_agent(model, [desk.book], checkpointer=InMemorySaver())
 
 
 @pytest.mark.parametrize("limits", [Limits(saga=Limit(count=2)), Limits(tools={"book": Limit(count=2)})])
@@ -180,7 +142,7 @@ def test_a_run_that_is_resumed_twice_stays_within_its_limits(sagas: Countermand,
     assert desk.booked == ["room", "seat"]
 
 
-def test_a_resumed_run_keeps_no_half_of_a_group(sagas: Countermand, desk: Desk) -> None:
+def test_a_group_that_was_complete_before_a_resume_stays_so(sagas: Countermand, desk: Desk) -> None:
     @compensable(undo=lambda call: desk.cancel(call.result))
     def pay(what: str) -> dict[str, int]:
         return desk.reserve(f"payment for {what}")
@@ -192,10 +154,11 @@ def test_a_resumed_run_keeps_no_half_of_a_group(sagas: Countermand, desk: Desk) 
     with pytest.raises(LookupError):
         agent.invoke(GO, THREAD)
 
-    with pytest.raises(SagaRolledBack, match="partly_compensated"):
+    with pytest.raises(LookupError):
         agent.invoke(None, THREAD)
 
-    assert desk.booked == ["payment for seat", "seat"]
+    report = sagas.report(agent, THREAD)
+    assert (report and report.state, desk.booked) == ("kept", ["payment for seat", "room", "seat"])
 
 
 def test_a_refused_purchase_of_a_kept_run_does_not_count_against_the_day(sagas: Countermand) -> None:

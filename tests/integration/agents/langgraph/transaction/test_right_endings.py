@@ -15,7 +15,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
-from langgraph.types import Command, RetryPolicy
+from langgraph.types import RetryPolicy
 from typing_extensions import override
 
 from countermand import (
@@ -26,7 +26,6 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     abort_transaction,
-    compensable,
     irreversible,
 )
 from countermand.operations import NoSuchResidual, ResidualAction, ResidualDecision, decide
@@ -263,17 +262,7 @@ def test_a_resumed_run_is_checked_with_all_its_steps(sagas: Countermand, desk: D
     assert desk.booked == ["a"]
 
 
-def test_a_second_failure_still_reports_what_remains(stopped: Stopped, desk: Desk) -> None:
-    for last in ("!", ""):
-        stopped.model.script = ["book:a", "mail:a", "book:b", last]
-        with pytest.raises(SagaRolledBack, match="needs_attention") as failed:
-            stopped.agent.invoke(None, THREAD)
-        assert (failed.value.report.id, desk.booked) == (stopped.saga_id, ["a"])
-        if last:
-            assert "Undone: book(what='b'). Not undone, and left to a person: " in failed.value.__notes__[-1]
-
-
-def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, stopped: Stopped, post: Mail) -> None:
+def test_every_report_of_a_continued_run_has_all_its_calls(sagas: Countermand, stopped: Stopped, post: Mail) -> None:
     stopped.model.script = ["book:a", "mail:a", "mail:b", "!"]
     reports: list[SagaReport | None] = []
     for _ in range(2):
@@ -283,30 +272,6 @@ def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, 
     reports += [sagas.report(stopped.agent, THREAD), sagas.report(stopped.saga_id)]
     left = [report and sorted(residual.tool for residual in report.residuals) for report in reports]
     assert (post.sent, left) == (["a", "b"], 4 * [["book", "mail", "mail"]])
-
-
-async def test_a_run_is_not_continued_once_an_operator_has_undone_a_part(
-    sagas: Countermand, desk: Desk, post: Mail
-) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
-    def ship(what: str) -> dict[str, int]:
-        return desk.reserve(what)
-
-    model = Scripted(script=["book:a", "mail:a", "!"])
-    agent = sagas.wrap(create_agent(model, [desk.book, post.tool(), ship], checkpointer=InMemorySaver()))
-    with pytest.raises(SagaRolledBack) as failed:
-        await agent.ainvoke(GO, THREAD)
-    model.script = ["book:a", "mail:a", "book:box", "ship:parcel"]
-    await agent.ainvoke(None, THREAD)
-    waiting = await sagas.areport(failed.value.report.id)
-    await decide(await sagas.client(), waiting.id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="grace"))
-
-    with pytest.raises(SagaRolledBack, match="an operator has undone") as failed:
-        await agent.ainvoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
-
-    assert sorted(residual.tool for residual in waiting.residuals) == ["book", "book", "mail"]
-    assert (desk.made, desk.booked) == (["a", "box"], [])
-    assert [residual.tool for residual in failed.value.report.residuals] == ["mail"]
 
 
 @pytest.mark.parametrize("again", ["retried", "resumed"])
@@ -375,8 +340,6 @@ async def test_a_second_failure_does_not_deny_the_calls_up_to_the_pivot(
     with pytest.raises(SagaRolledBack) as failed:
         await stopped.agent.ainvoke(None, THREAD)
 
-    notice = stopped.agent.get_state(THREAD).values["messages"][-1].text
-    assert desk.booked == ["a"]
-    assert failed.value.report.state is not SagaState.COMPENSATED
-    assert "Undone: book (b)" in notice
-    assert "Nothing remains" not in notice
+    report = failed.value.report
+    assert desk.booked == ["a", "b"]
+    assert (report.id, [each.tool for each in report.residuals]) == (stopped.saga_id, ["book", "mail", "book"])

@@ -1,6 +1,6 @@
-"""Decides which successful call replaces a refused one, so that the run can commit without the refused call.
+"""Decides which successful call settles a refusal, so that the run can commit without the refused call.
 
-A refusal is resolved by a later success of the same tool that differs only in the tool's ``alternatives``::
+A refusal is settled by a later success of the same tool that differs only in the tool's ``alternatives``::
 
     model: book("Ritz"), book("Opera")    both are refused
     model: book("Plaza")                  refused
@@ -15,7 +15,8 @@ And a reviewer's edit replaces its original.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from countermand.agents.langgraph.deduplication.call_record import CallRecord
+from countermand.agents.langgraph.table.rows import CallRecord, CallSite, PrecedingCalls
+from countermand.agents.langgraph.task_positions import HANDLER, first_difference, graph_of, node_of
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.reports import ReplacedCall
 
@@ -25,6 +26,47 @@ class _RefusalMatch(NamedTuple):
 
     refused: CallRecord
     replaced_by: CallRecord | None
+
+
+def link_to_refusals(call: CallRecord, site: CallSite, earlier: Sequence[CallRecord]) -> PrecedingCalls:
+    """Find the refusals to which a new call can be a reaction. If it is the second try of one, that is superseded."""
+    of_tool = [other for other in earlier if other.is_refused and other.tool == call.tool]
+    refused = [other for other in of_tool if not other.has_other_injected(site) and _follows(site, call, other)]
+    equal = [other for other in refused if other.fingerprint == call.fingerprint]
+    invalid = ""
+    # One new call makes up for one refusal at most: an equal one, or else one with invalid arguments.
+    if first_try := next(iter(equal or [other for other in refused if not other.fingerprint]), None):
+        first_try.superseded = True
+        refused.remove(first_try)
+        invalid = first_try.preceding.invalid if first_try.fingerprint else first_try.identity
+    return PrecedingCalls(
+        refused=tuple(other.identity for other in refused),
+        read_by_model=tuple(other.identity for other in refused if graph_of(site.position) in other.read_by),
+        invalid=invalid,
+    )
+
+
+def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
+    """Whether a call comes after a refusal, and is not parallel to it."""
+    if graph_of(site.position) in refused.read_by and node_of(site.position) == node_of(refused.position):
+        # One node runs the agent's whole loop, and has asked its model between the two calls.
+        return True
+
+    apart = first_difference(site.position, refused.position)
+    if apart is None:
+        # One task has made both. Its own code makes one call after the other, but the calls of a model's message are
+        # parallel. In a block, which has no position, they may be those of several messages.
+        is_in_message = site.by_model and not site.is_inner
+        return not (is_in_message and site.position)
+
+    own, theirs = apart
+    if own.graph != theirs.graph:
+        # Another graph run, as in ``graph.batch()``, has not seen the refusal. It can only be trying the same call.
+        return call.fingerprint == refused.fingerprint
+    if own.step != theirs.step:
+        return own.step > theirs.step
+    # Within one superstep, only an error handler comes after another task.
+    return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)
 
 
 def unresolved_refusals(records: Sequence[CallRecord]) -> list[CallRecord]:
@@ -38,7 +80,7 @@ def replacements_in(records: Sequence[CallRecord]) -> tuple[ReplacedCall, ...]:
     after_invalid = [
         _RefusalMatch(by_identity[record.preceding.invalid], record)
         for record in records
-        if record.done and record.preceding.invalid in by_identity
+        if record.done and not record.committed_in and record.preceding.invalid in by_identity
     ]
     return tuple(
         ReplacedCall(
@@ -57,7 +99,7 @@ def _match_refusals(records: Sequence[CallRecord]) -> list[_RefusalMatch]:
     """Match each refused call with the most similar call that can replace it."""
     # A call that is still running counts, so that an irreversible alternative is not refused for the very refusal that
     # it would replace.
-    successes = [record for record in records if (record.done or record.running) and not record.superseded]
+    successes = [record for record in records if record.may_have_effect]
     replaced: dict[str, list[CallRecord]] = {success.identity: [] for success in successes}
     matches: list[_RefusalMatch] = []
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.middleware import HumanInTheLoopMiddleware, SummarizationMiddleware
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
@@ -341,3 +341,30 @@ def test_a_draft_that_a_reviewer_rejects_is_corrected_after_a_pause(sagas: Count
 
     assert desk.booked == ["room"]
     assert isinstance(result["messages"][-1], AIMessage)
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+def test_a_refusal_stays_read_after_a_summary_has_removed_it(sagas: Countermand, *, pauses: bool) -> None:
+    desk = Desk(alternatives="any")
+
+    def look(what: str) -> str:
+        """Look at something."""
+        return interrupt(what) if pauses else what
+
+    model = says(
+        asks("book", what="seat"),
+        asks("book", what="car"),
+        asks("look", what="vans"),
+        asks("book", what="van"),
+        "Done.",
+    )
+    summary: Any = SummarizationMiddleware(says(*["No cars."] * 4), trigger=("messages", 6), keep=("messages", 2))
+    graph = create_agent(model, [desk.book, look], middleware=[summary], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, reads=["look"], on_interrupt="hold")
+
+    result = agent.invoke(GO, THREAD)
+    if pauses:
+        result = agent.invoke(Command(resume="vans"), THREAD)
+
+    assert "no cars left" not in str(result["messages"])
+    assert desk.booked == ["seat", "van"]

@@ -1,0 +1,379 @@
+"""The table of a run's calls: which results the graph has lost, and which call may take one of them.
+
+LangGraph runs a node again after an error, an interrupt or a crash, and the node then makes its calls again. Equal
+calls are interchangeable, so nobody needs to know which is whose retry::
+
+    attempt 1    charge(5)      done
+                 error          the call is unclaimed: the graph no longer has its result
+    attempt 2    charge(5)      takes the unclaimed call, and gets its result
+                 charge(5)      finds no unclaimed call, and so is a second charge
+
+Whoever takes a call, the effects equal the results in use once none is unclaimed. ``docs/reference/repeats.md`` has the
+rules.
+
+A result is either lost for good, or only set aside: LangGraph may have stored it within a ``@task`` or a subgraph, and
+may give it back without another call. A graph is named by ``parent``, the position of the task that runs it, and
+``graph``.
+"""
+
+import threading
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+
+from countermand.agents.langgraph.table.refusals import link_to_refusals, unresolved_refusals
+from countermand.agents.langgraph.table.rows import (
+    ArgumentDigests,
+    CallRecord,
+    CallSite,
+    digests_by_name,
+    fingerprint_of,
+)
+from countermand.agents.langgraph.task_positions import (
+    TaskPosition,
+    are_parallel,
+    is_below,
+    is_from_step,
+    is_handled,
+    is_replaced,
+    is_within,
+    without_numbers,
+)
+from countermand.saga.audit.entries import digest
+from countermand.saga.model.types import JsonObject
+
+Tasks = Callable[[TaskPosition], bool]
+"""Chooses tasks by their positions."""
+
+
+class CallTable:
+    """The calls of one transaction. Any thread may use it.
+
+    Attributes:
+        records: The calls, in the order in which they were first made.
+        shifts: The latest argument ``by`` of ``shift``, for each graph and superstep.
+        running_graphs: The graphs that have started and not ended.
+        matched_by_task: The ids of the models' calls that only their answering task has connected with a row.
+        lock: Held during each change.
+    """
+
+    def __init__(self) -> None:
+        self.records: list[CallRecord] = []
+        self.shifts: dict[str, int] = {}
+        self.running_graphs: set[tuple[TaskPosition, str]] = set()
+        self.matched_by_task: tuple[str, ...] = ()
+        self.lock = threading.RLock()
+
+    # How calls become unclaimed.
+
+    def task_started(self, position: TaskPosition) -> None:
+        """Unclaim what a task's earlier attempt has made, and what later supersteps have."""
+        with self.lock:
+            self.go_back(position[:-1], position[-1].graph, position[-1].step + 1)
+            self._lose(partial(is_replaced, by=position))
+            self._set_aside(partial(is_below, task=position))
+            # Until an error handler returns, a resumed run may go back to its node.
+            self.code_failed(partial(is_handled, by=position))
+
+    def task_failed(self, position: TaskPosition) -> None:
+        """Unclaim all calls within a task. LangGraph stores no result of the task itself."""
+        with self.lock:
+            self.code_failed(partial(is_below, task=position))
+            self._forget_holders(lambda holder: holder == position)
+
+    def task_returned(self, position: TaskPosition) -> None:
+        """Record that a task will not run again, so that LangGraph gives back nothing which was set aside within it."""
+        self._forget_holders(lambda holder: is_below(holder, position) or is_handled(holder, by=position))
+
+    def code_failed(self, failed: Tasks) -> None:
+        """Unclaim the calls of some tasks, whose refusals still count unless they are tried again."""
+        self._set_aside(failed, has_failed=True)
+
+    def graph_failed(self, parent: TaskPosition, graph: str, *, has_returned: bool = False) -> None:
+        """Unclaim the calls of a graph that has failed, or that ``has_returned`` before its work was done."""
+        within = partial(is_within, parent=parent, graph=graph)
+        with self.lock:
+            self.code_failed(within)
+            self.share(within, parent)
+            if has_returned:
+                self._forget_holders(within)
+
+    def graph_returned(self, parent: TaskPosition, graph: str, *, since: datetime) -> None:
+        """Record that a subgraph has reached its end, with the calls that it has made ``since`` its start."""
+        with self.lock:
+            for record in self.calls_within(parent, graph):
+                if record.made >= since:
+                    record.returned_to = len(parent)
+
+    def graph_started(self, parent: TaskPosition, graph: str, step: int) -> None:
+        """Unclaim the calls of a subgraph that starts again after its end, as with ``durability="exit"``.
+
+        ``task_started`` would miss the calls of a node that a release has renamed.
+        """
+        with self.lock:
+            self.running_graphs.add((parent, graph))
+            for record in self.calls_within(parent, graph):
+                if record.returned_to == len(parent) and is_from_step(record.position, parent, graph, step):
+                    record.returned_to = None
+                    record.set_aside()
+                    record.share_within(parent)
+
+    def go_back(self, parent: TaskPosition, graph: str, step: int) -> None:
+        """Unclaim the calls from a superstep on. A graph that plans it again may divide its work differently."""
+        is_lost = partial(is_from_step, parent=parent, graph=graph, step=step)
+        with self.lock:
+            self._lose(is_lost)
+            self.share(is_lost, parent)
+
+    def result_dropped(self, record: CallRecord) -> None:
+        """Unclaim a call whose result nothing in the run has read, although nothing has failed."""
+        with self.lock:
+            record.abandon()
+            record.dropped = True
+
+    def share(self, tasks: Tasks, parent: TaskPosition, *, are_replaced: bool = False) -> None:
+        """Let any code within ``parent`` take the unclaimed calls of some tasks, which won't come back for them.
+
+        If those tasks ``are_replaced`` by a new start of that code, their refusals no longer count.
+        """
+        with self.lock:
+            for record in self.records:
+                if record.unclaimed and tasks(record.position):
+                    record.share_within(parent)
+                    record.has_failed &= not are_replaced
+
+    def give_back(self, stored: Tasks) -> CallRecord | None:
+        """Claim the calls in the stored results of some tasks, since the graph is about to use those results.
+
+        Returns:
+            One of those calls that another task has taken meanwhile, if there is any. The graph would then count two
+            effects where there is one.
+        """
+        claimed_twice = None
+        with self.lock:
+            for record in self.records:
+                holders = [*filter(stored, record.held_by)]
+                if holders and record.unclaimed:
+                    record.claim(holders[-1])
+                elif holders and not stored(record.position):
+                    claimed_twice = record
+        return claimed_twice
+
+    def shift(self, graph: str, *, after: int, by: int) -> None:
+        """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
+
+        ``update_state`` and a fork each take up a superstep. Say a node has charged in superstep 3 and paused, and the
+        state is then updated. The node runs again in superstep 4, so its charge has to move there too.
+        """
+        with self.lock:
+            point = f"{graph}:{after}"
+            distance = by - self.shifts.get(point, 0)
+            self.shifts[point] = by
+
+            def moved(position: TaskPosition) -> TaskPosition:
+                if not is_from_step(position, (), graph, after + 1):
+                    return position
+                return (position[0]._replace(step=position[0].step + distance), *position[1:])
+
+            for record in self.records:
+                record.position = moved(record.position)
+                record.held_by = tuple(map(moved, record.held_by))
+
+    def _set_aside(self, tasks: Tasks, *, has_failed: bool = False) -> None:
+        with self.lock:
+            for record in self.records:
+                if tasks(record.position):
+                    record.set_aside(has_failed=has_failed)
+
+    def _lose(self, tasks: Tasks) -> None:
+        for record in self.records:
+            if tasks(record.position):
+                record.unclaimed = True
+                record.has_failed = False
+        self._forget_holders(tasks)
+
+    def _forget_holders(self, tasks: Tasks) -> None:
+        with self.lock:
+            for record in self.records:
+                if record.held_by:
+                    record.held_by = tuple(holder for holder in record.held_by if not tasks(holder))
+
+    # How calls are made and taken.
+
+    def enter(self, site: CallSite, tool: str, args: JsonObject | None) -> CallRecord:
+        """Return the row of a call: an equal one that it takes, or a new one. ``args`` is None if they are invalid."""
+        fingerprint = fingerprint_of(args)
+
+        def preference(record: CallRecord) -> tuple[bool, ...]:
+            # Trying a refused call again would make a new effect while an equal one is unclaimed.
+            is_tried_again = bool(record.refusal) and not self.is_final(record)
+            is_of_other_node = without_numbers(record.position) != without_numbers(site.position)
+            return record.has_other_injected(site), is_tried_again, record.position != site.position, is_of_other_node
+
+        with self.lock:
+            equal = [record for record in self.records if record.is_call_of(tool, fingerprint)]
+            record = min((each for each in equal if _may_take(each, site)), key=preference, default=None)
+            if record is None:
+                return self._add(site, tool, args)
+            record.repeat(site.position, replays_refusal=self.is_final(record))
+            return record
+
+    def is_final(self, refused: CallRecord) -> bool:
+        """Whether a repeat gets a call's refusal again, because its code has gone on to another effect.
+
+        Say card A is declined, and a node pays with card B. If A paid when that node runs again, both would stay.
+        """
+        if not refused.refusal or refused.done:
+            return False
+        later = self.records[self.records.index(refused) + 1 :]
+        lost = (each for each in later if each.unclaimed and each.may_have_effect)
+        went_on_to = next((each for each in lost if not are_parallel(refused.branch, each.position)), refused)
+        return refused.is_from_earlier_turn or not went_on_to.is_call_of(refused.tool, refused.fingerprint)
+
+    def match_request(
+        self, tool: str, args: JsonObject, call_id: str, made_for_it: Callable[[CallRecord], bool]
+    ) -> bool:
+        """Return whether a model's call was made: a row has its id or its arguments, or was ``made_for_it``.
+
+        A hand-written tool node passes on no ids, so its row gets the id here.
+        """
+        fingerprint = fingerprint_of(args)
+        with self.lock:
+            of_tool = [record for record in self.records if record.tool == tool]
+            for record in of_tool:
+                if call_id in record.call_ids and (
+                    record.counts or (record.done and record.fingerprint == fingerprint)
+                ):
+                    return True
+            without_id = [record for record in of_tool if record.counts and not record.call_ids]
+            equal = [record for record in without_id if record.fingerprint == fingerprint]
+            record = next(iter(equal or filter(made_for_it, without_id)), None)
+            if record is None:
+                return False
+            record.add_id(call_id)
+            if not equal:
+                self.matched_by_task = (*self.matched_by_task, call_id)
+            return True
+
+    def add_blocked(self, position: TaskPosition, tool: str, args: JsonObject, call_id: str) -> CallRecord:
+        """Return a row for the refusal of a model's call that was not made, as when a limit has answered for it."""
+        with self.lock:
+            # It has a row if it has asked for an approval before a pause. No retry may take that any more.
+            asked = (each for each in self.records if each.tool == tool and call_id in each.call_ids and not each.done)
+            record = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args)
+            record.claim(position)
+            record.add_id(call_id)
+            return record
+
+    def add_left_over(self, position: TaskPosition, tool: str, args: JsonObject, refusal: str) -> None:
+        """Record the refusal of a call from a ``@task`` that still runs although the code which started it has failed.
+
+        It counts only if a resumed run uses that ``@task``'s result.
+        """
+        with self.lock:
+            record = self._add(CallSite(position), tool, args)
+            record.refuse(refusal)
+            record.set_aside()
+
+    def _add(self, site: CallSite, tool: str, args: JsonObject | None) -> CallRecord:
+        fingerprint = fingerprint_of(args)
+        # It is not random, so that two processes which resume one checkpoint agree on it.
+        identity = digest([repr(site.position), tool, fingerprint])[-24:]
+        while any(record.identity == identity for record in self.records):
+            identity = digest(identity)[-24:]
+        record = CallRecord(
+            identity=identity,
+            position=site.position,
+            tool=tool,
+            fingerprint=fingerprint,
+            digests=ArgumentDigests(values=digests_by_name(args or {}), state=site.injected),
+            made=datetime.now(UTC),
+            running=True,
+        )
+        skipped = [effect.identity for effect in self.lost_effects() if not are_parallel(site.position, effect.branch)]
+        record.preceding = link_to_refusals(record, site, self.records).model_copy(update={"skipped": tuple(skipped)})
+        self.records.append(record)
+        return record
+
+    def mark_read(self, messages: Sequence[object], reader: str) -> None:
+        """Record that the model of a graph has read the refusals in these messages. A summary may remove them later."""
+        for record in self.records:
+            if record.is_refused and reader not in record.read_by and record.is_answered_in(messages):
+                record.read_by = (*record.read_by, reader)
+
+    # Queries.
+
+    def may_repeat(self, call: CallRecord, *, is_strict: bool) -> CallRecord | None:
+        """An unclaimed effect that a new call may repeat in other words, if no rollback would undo the two.
+
+        Say a retried node pays again with a new timestamp. If the run ``is_strict``, the first payment stays unclaimed,
+        and both are undone. That is impossible from the pivot on, and with a ``rollback`` option that keeps effects.
+        """
+        skipped = [effect for effect in self.lost_effects() if effect.identity in call.preceding.skipped]
+        if not is_strict:
+            # Such a run may go on after a failed subagent, whose effects nobody takes.
+            skipped = [each for each in skipped if each.tool == call.tool and each.position[:1] == call.position[:1]]
+        elif not any(record.is_pivot for record in (call, *self.effects())):
+            return None
+        return next(iter(skipped), None)
+
+    def equal_to(self, call: CallRecord) -> list[CallRecord]:
+        """The calls of one saga with the same tool and arguments, including this one."""
+        equal = [record for record in self.records if record.is_call_of(call.tool, call.fingerprint)]
+        return [record for record in equal if record.committed_in == call.committed_in]
+
+    def calls_within(self, parent: TaskPosition, graph: str) -> list[CallRecord]:
+        """The calls of the graph with this name that the task at ``parent`` runs."""
+        return [record for record in self.records if is_within(record.position, parent, graph)]
+
+    def calls_in_superstep(self, position: TaskPosition, call_id: str | None) -> list[CallRecord]:
+        """The calls with a model's id in the superstep of the task at ``position``. Inner calls have the outer id."""
+        parent = position[:-1]
+        task = position[-1]
+        with_id = [record for record in self.calls_within(parent, task.graph) if call_id in record.call_ids]
+        return [record for record in with_id if record.position[len(parent)].step == task.step]
+
+    def has_succeeded(self, tool: str, args: JsonObject) -> bool:
+        """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""
+        fingerprint = fingerprint_of(args)
+        done = [record for record in self.records if record.done and not record.is_from_earlier_turn]
+        return any(record.is_call_of(tool, fingerprint) for record in done)
+
+    def effects(self) -> list[CallRecord]:
+        """The calls with an effect for which this run is responsible, without those of earlier sagas that it reuses."""
+        return [record for record in self.records if record.done and not (record.superseded or record.committed_in)]
+
+    def lost_effects(self) -> list[CallRecord]:
+        """The unclaimed effects. The graph knows nothing of them, so its run must not commit."""
+        with self.lock:
+            return [record for record in self.effects() if record.unclaimed]
+
+    def refused(self) -> list[CallRecord]:
+        """The refusals that keep a strict saga from committing: neither excused, nor settled by another call."""
+        with self.lock:
+            return [record for record in unresolved_refusals(self.records) if not record.may_be_refused]
+
+    def refusals(self) -> list[str]:
+        """The messages of all calls that were refused and not tried again. An interrupted call has no message."""
+        return [record.refusal for record in self.records if record.is_refused and record.refusal]
+
+    def is_midway(self) -> bool:
+        """Whether a call is still running, or a subgraph that has had an effect is, as in a background job."""
+        within_graphs = [record for graph in self.running_graphs.copy() for record in self.calls_within(*graph)]
+        return any(record.running for record in self.records) or any(each.may_have_effect for each in within_graphs)
+
+
+def _may_take(record: CallRecord, site: CallSite) -> bool:
+    """Whether a call with the same tool and arguments may have this row."""
+    is_retry_by_middleware = site.only_call and record.position == site.position
+    if is_retry_by_middleware:
+        return True
+    # Two branches that each book a seat want two seats.
+    if not record.unclaimed or are_parallel(site.position, record.branch):
+        return False
+    if record.is_from_earlier_turn and record.position[:1] != site.position[:1]:
+        return False
+    # An injected argument may name another passenger, or merely be a newer token. In the second case, a new call would
+    # double a committed effect, or ask for its approval forever. So ``check_state`` stops such a run.
+    awaits_approval = record.approval.request is not None and not record.done
+    return bool(record.committed_in) or awaits_approval or not record.has_other_injected(site)

@@ -1,0 +1,175 @@
+"""Keeps a request that is delivered again with the same idempotency key from having its effects twice.
+
+Unless the first delivery is rolled back completely, the others wait for its saga, and get the recorded results as an
+``OriginalRequestOutcome``::
+
+    delivery 1, key K    starts the saga, calls book(...), commits
+    delivery 2, key K    waits; its book(...) then gets the result of delivery 1
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from countermand.agents.langgraph.transaction.earlier_sagas import is_call
+from countermand.saga.client.engine import ClientEngine
+from countermand.saga.client.loop_bridge import CallerCancelled, WaitingCaller
+from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.history.runs import read_closed
+from countermand.saga.idempotency.requests import IdempotentRequest, start_once
+from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.errors import IdempotencyError, SagaRolledBack, TemporalUnreachable
+from countermand.saga.model.reports import (
+    LASTING,
+    SagaReport,
+    SagaState,
+    was_revoked,
+)
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.workflows.messages import ApplicationSagaInput, SagaReply
+
+
+@dataclass
+class OriginalRequestOutcome:
+    """How the first delivery of a request has ended: its effects stay, or its saga waits to be resumed.
+
+    Attributes:
+        key: The request's idempotency key.
+        report: The report of the first delivery's saga; None if it had no saga.
+        answer: What the first delivery's run has returned; empty if that was not kept.
+        steps: The first delivery's calls that the repeat has not asked for yet.
+    """
+
+    key: str
+    report: SagaReport | None
+    answer: JsonObject
+    steps: list[RecordedStep]
+    _has_repeated_effect: bool = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the first delivery's run was interrupted."""
+        return self.report is not None and self.report.state is SagaState.OPEN
+
+    def reply_to(self, tool: ToolSpec, args: JsonObject) -> SagaReply:
+        """The recorded outcome of a call. Raises ``IdempotencyError`` if the first request did not make that call."""
+        step = next((step for step in self.steps if is_call(step, tool.name, args)), None)
+        if step is None:
+            raise IdempotencyError(self.key)
+
+        self.steps.remove(step)
+        if tool.effect is not EffectKind.READ:
+            self._has_repeated_effect = True
+        if step.outcome is CallOutcome.DONE:
+            return SagaReply(result=step.result)
+        return SagaReply(error=step.message or "refused")
+
+    def error_if_partly_repeated(self) -> IdempotencyError | None:
+        """Return an error if the repeat has made some of the first request's calls, but not all.
+
+        It is then another request under the same key. A repeat that makes no call at all is fine.
+        """
+        has_left_out_call = any(step.outcome is CallOutcome.DONE for step in self.steps)
+        if self._has_repeated_effect and has_left_out_call:
+            return IdempotencyError(self.key)
+        return None
+
+
+@dataclass
+class KeyedRequest:
+    """What a transaction knows of other deliveries of its request.
+
+    Attributes:
+        key: The idempotency key that the transaction has claimed, if any.
+        original_outcome: If this delivery is a repeat, the outcome of the first. The transaction then makes no call.
+        answer: What a later delivery will get.
+    """
+
+    key: str | None = None
+    original_outcome: OriginalRequestOutcome | None = None
+    answer: JsonObject = field(default_factory=JsonObject)
+
+    def claimed(self, key: str, original_outcome: OriginalRequestOutcome | None) -> None:
+        """Record the claim of a key, with the outcome of its first delivery unless this one is the first."""
+        self.key = key
+        self.original_outcome = original_outcome
+
+    def repeats(self, original_outcome: OriginalRequestOutcome | None) -> None:
+        """Record whether the request is an answer to an interrupt that an earlier run has used."""
+        self.original_outcome = original_outcome
+
+    def answered(self, answer: JsonObject) -> None:
+        """Record the run's output, which the commit stores."""
+        self.answer = answer
+
+
+async def claim(
+    engine: ClientEngine, request: IdempotentRequest, start: ApplicationSagaInput, caller: WaitingCaller
+) -> tuple[SagaClient, OriginalRequestOutcome | None]:
+    """Start a request's saga, or wait for the outcome of the delivery that has started it.
+
+    Returns the saga, and that outcome unless this delivery is the first. Raises as ``Transaction.claim`` does.
+    """
+    attempts: dict[str, SagaClient] = {}
+
+    async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
+        """Start the saga under the id that ``start_once`` chose."""
+        saga_client = SagaClient(engine, saga_id, start)
+        attempts[saga_id] = saga_client
+        await saga_client.begin(memo)
+        if engine.admission.is_congested:
+            # Temporal accepts a start without any worker. A query needs one, and so shows admission how busy they are.
+            with suppress(TemporalUnreachable):
+                await saga_client.status()
+
+    client = await engine.client()
+    while True:
+        permit = await engine.admission.enter(is_new=True)
+        with permit.sending():
+            if caller.left:
+                raise CallerCancelled
+            saga_id, is_new = await start_once(client, request, begin)
+
+        if is_new:
+            # The handle that has started the saga holds its lease.
+            return attempts[saga_id], None
+        saga_client = SagaClient(engine, saga_id, start)
+        try:
+            return saga_client, await first_outcome(engine, saga_client, request.key, caller)
+        except SagaRolledBack as failed:
+            # If the first delivery has left nothing behind, this one tries again in a new saga. But what a person has
+            # revoked must not come back.
+            may_try_again = failed.report.state is SagaState.COMPENSATED and not was_revoked(failed.report)
+            if not may_try_again:
+                raise
+
+
+async def first_outcome(
+    engine: ClientEngine, saga_client: SagaClient, key: str, caller: WaitingCaller
+) -> OriginalRequestOutcome:
+    """Wait until another run's saga commits or is paused. Raises ``SagaRolledBack`` if it ends otherwise."""
+    client = await engine.client()
+    ended = await saga_client.end_or_pause(lambda: not caller.left)
+    if caller.left:
+        raise CallerCancelled
+
+    saga = await read_saga(client, saga_client.id)
+    # What we have read may not yet show the end that we have seen.
+    report = ended.report if ended and saga.state is SagaState.OPEN else saga.as_report()
+    # A saga that is still open here is paused.
+    if report.state not in {SagaState.OPEN, *LASTING}:
+        raise SagaRolledBack(report)
+
+    # Once Temporal has dropped the history, only the saga's record has the answer.
+    stored = ended or await read_closed(client, saga_client.id)
+    answer = stored.answer if stored else {}
+    if report.state is SagaState.KEPT and not answer:
+        # The first run was stopped before its answer. Running it again would repeat the calls that stay.
+        raise SagaRolledBack(report)
+
+    # A ``once_per`` call that got an earlier call's result is not among the saga's own steps.
+    repeated = stored.repeated if stored else ()
+    steps = sorted([*saga.steps, *repeated], key=lambda step: step.no)
+    return OriginalRequestOutcome(key, report, answer, steps)

@@ -1,0 +1,214 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+"""A refusal is final once its code has gone on to another effect, so a payment and its fallback never both stay."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+from langchain_core.tools import StructuredTool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import task
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from countermand import Countermand, compensable, irreversible
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+AGAIN = pytest.mark.parametrize("again", ["retry", "resume", "committed pause"])
+
+
+class ProviderError(Exception):
+    """What the tools declare as their refusal."""
+
+
+class Declined(ProviderError):
+    """What the provider raises. Its constructor does not take its own text."""
+
+    def __init__(self, card: str, *, code: str) -> None:
+        super().__init__(f"card {card} is declined")
+        self.code = code
+
+
+@dataclass
+class Bank:
+    """It declines each of the ``declines`` once."""
+
+    declines: list[str]
+    paid: list[str] = field(default_factory=list[str])
+
+    def pay(self, card: str) -> str:
+        if card in self.declines:
+            self.declines.remove(card)
+            raise Declined(card, code="no_funds")
+        self.paid.append(card)
+        return card
+
+    def tool(self, *, is_reversible: bool = True, name: str = "pay", **options: Any) -> Any:
+        tool = StructuredTool.from_function(self.pay, name=name, description="Pay.")
+        if is_reversible:
+            options["undo"] = lambda call: self.paid.remove(call.result)
+            return compensable(refusals=(ProviderError,), **options)(tool)
+        return irreversible(approval="never", refusals=(ProviderError,), **options)(tool)
+
+
+def run_twice(sagas: Countermand, work: Callable[[], None], *later: Any, again: str, **options: Any) -> str:
+    """Run a node that does some work, and then fails once or pauses. Returns the state of its saga."""
+    failures = [ConnectionError()]
+
+    def node(_state: object) -> None:
+        work()
+        if again != "retry":
+            interrupt("A receipt?")
+        elif failures:
+            raise failures.pop()
+
+    graph = chain(
+        node, *later, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False)
+    )
+    mode = "commit" if again == "committed pause" else "hold"
+    agent = sagas.wrap(graph, on_rollback="return", on_interrupt=mode, **options)
+    report = sagas.report(agent.invoke(GO, THREAD))
+    assert report
+    if again != "retry":
+        agent.invoke(Command(resume="yes"), THREAD)
+    return sagas.report(report.id).state
+
+
+@AGAIN
+@pytest.mark.parametrize("rollback", ["on_refusal", "on_error", "on_request"])
+@pytest.mark.parametrize("is_reversible", [True, False])
+def test_a_node_that_runs_again_gets_the_same_error_and_keeps_its_fallback(
+    sagas: Countermand, again: str, rollback: str, *, is_reversible: bool
+) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(is_reversible=is_reversible, alternatives=["card"])
+    errors: list[tuple[str, str]] = []
+
+    def work() -> None:
+        try:
+            pay.invoke({"card": "A"})
+        except Declined as error:
+            errors.append((str(error), error.code))
+            pay.invoke({"card": "B"})
+
+    assert (run_twice(sagas, work, again=again, rollback=rollback), bank.paid) == ("committed", ["B"])
+    assert errors == [("card A is declined", "no_funds")] * 2
+
+
+@AGAIN
+def test_a_refusal_that_was_returned_is_returned_again(sagas: Countermand, again: str) -> None:
+    bank = Bank(["A"])
+
+    @compensable(undo=lambda _: bank.paid.pop(), refusals=[lambda call: not call.result["paid"]], alternatives=["card"])
+    def pay(card: str) -> dict[str, bool]:
+        with suppress(Declined):
+            return {"paid": bool(bank.pay(card))}
+        return {"paid": False}
+
+    def work() -> None:
+        if not pay("A")["paid"]:
+            pay("B")
+
+    assert (run_twice(sagas, work, again=again), bank.paid) == ("committed", ["B"])
+
+
+@AGAIN
+def test_a_fallback_in_another_task_is_not_doubled(sagas: Countermand, again: str) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(alternatives=["card"])
+    pay_with: Any = task(name="pay_with")(lambda card: pay.invoke({"card": card}))
+
+    def work() -> None:
+        try:
+            pay_with("A").result()
+        except Declined:
+            pay_with("B").result()
+
+    assert (run_twice(sagas, work, again=again, rollback="on_error"), bank.paid) == ("committed", ["B"])
+
+
+@AGAIN
+def test_a_fallback_to_another_tool_is_not_doubled_before_an_irreversible_call(sagas: Countermand, again: str) -> None:
+    bank = Bank(["A"])
+    by_card = bank.tool()
+    by_invoice = bank.tool(name="invoice")
+    by_wire = bank.tool(is_reversible=False, name="wire")
+
+    def work() -> None:
+        try:
+            by_card.invoke({"card": "A"})
+        except Declined:
+            by_invoice.invoke({"card": "account"})
+
+    def pay_carrier(_state: object) -> None:
+        by_wire.invoke({"card": "carrier"})
+
+    state = run_twice(sagas, work, pay_carrier, again=again, rollback="on_error")
+
+    assert (state, bank.paid) == ("committed", ["account", "carrier"])
+
+
+def test_a_final_refusal_that_nothing_settles_still_rolls_its_run_back(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool()
+
+    def work() -> None:
+        with suppress(Declined):
+            pay.invoke({"card": "A"})
+        desk.book("table")
+
+    assert (run_twice(sagas, work, again="retry"), bank.paid, desk.booked) == ("compensated", [], [])
+
+
+@pytest.mark.parametrize(
+    ("again", "paid"), [("retry", ["A"]), ("resume", ["A"]), pytest.param("committed pause", [], id="a turn is over")]
+)
+def test_a_refusal_after_which_nothing_has_happened_is_tried_again(
+    sagas: Countermand, desk: Desk, again: str, paid: list[str]
+) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool()
+
+    def work() -> None:
+        desk.book("table")
+        with suppress(Declined):
+            pay.invoke({"card": "A"})
+
+    assert (run_twice(sagas, work, again=again, rollback="on_error"), bank.paid) == ("committed", paid)
+
+
+@AGAIN
+def test_code_that_tries_again_after_another_effect_takes_the_same_path(
+    sagas: Countermand, desk: Desk, again: str
+) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool()
+
+    def work() -> None:
+        try:
+            pay.invoke({"card": "A"})
+        except Declined:
+            desk.book("top-up")
+            pay.invoke({"card": "A"})
+
+    assert (run_twice(sagas, work, again=again), bank.paid, desk.made) == ("committed", ["A"], ["top-up"])
+
+
+def test_a_regenerated_run_keeps_its_fallback(sagas: Countermand) -> None:
+    bank = Bank(["A"])
+    pay = bank.tool(alternatives=["card"])
+
+    def node(_state: object) -> None:
+        try:
+            pay.invoke({"card": "A"})
+        except Declined:
+            pay.invoke({"card": "B"})
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+
+    graph.invoke(None, [*graph.get_state_history(THREAD)][1].config)
+
+    assert bank.paid == ["B"]
