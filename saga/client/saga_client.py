@@ -272,7 +272,7 @@ class SagaClient:
     async def result(self, identity: str, run_id: str | None = None) -> SagaReply | None:
         """The result of a call, by default from the newest run of the saga's workflow; None if its history is gone."""
         handle = (await self._engine.client()).get_workflow_handle(self.id, run_id=run_id)
-        reply = await self._request(lambda _: if_found(handle.query(ApplicationSaga.result, identity)))
+        reply = await self._request(lambda _: if_replayable(handle, handle.query(ApplicationSaga.result, identity)))
         return await self.result(identity, reply.result_in) if reply and reply.result_in else reply
 
     async def is_pending(self, approval_id: str) -> bool:

@@ -18,7 +18,7 @@ from countermand.saga.history.segments import name_of
 from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_TENANT, SAGA_USER, if_found, owner_query
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Scope
-from countermand.saga.model.ids import SEGMENTS_OF_0_6, SagaName, SegmentId, execution_of
+from countermand.saga.model.ids import SEGMENTS_OF_0_6, SagaName, SegmentId, first_later_segment
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject
@@ -158,7 +158,7 @@ async def _running_sagas(client: Client, scope: Scope | None) -> list[_RunningSa
         if segment := SegmentId.parse(run.id):
             newest_runs[segment.saga] = run
         elif not run.id.startswith(SEGMENTS_OF_0_6):
-            newest_runs[SagaName(run.id, execution_of(run.run_id))] = run
+            newest_runs[first_later_segment(run.id, run.run_id, run.parent_id).saga] = run
     items = await records_of(client).list_items_of(client, scope, [name.saga_id for name in newest_runs])
     recorded = {SagaName(item.id, item.execution): item for item in items}
 

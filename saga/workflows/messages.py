@@ -14,7 +14,7 @@ from datetime import timedelta
 from operator import not_
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, field_serializer
+from pydantic import BaseModel, Field, field_serializer
 
 from countermand.saga.audit.entries import Salted
 from countermand.saga.ledger.handover import StoppedSaga
@@ -23,7 +23,15 @@ from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, ReplacedCall, SagaReport
 from countermand.saga.model.tool_descriptor import ToolDescriptor
-from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal, RecordedContext, SagaOptions
+from countermand.saga.model.types import (
+    ID_PATTERN,
+    FrozenModel,
+    JsonObject,
+    Principal,
+    RecordedContext,
+    SagaOptions,
+    StoredModel,
+)
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState, StepExpense
 
 UNDECLARED = "undeclared"
@@ -256,11 +264,8 @@ class EndRequest(ClientRequest):
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 
-class TransactionResult(FrozenModel):
+class TransactionResult(StoredModel):
     """How a transaction ended, and the state for the client's next one."""
-
-    # The results of 0.6 have a further field.
-    model_config = ConfigDict(extra="ignore")
 
     report: SagaReport
     session: SessionPolicyState

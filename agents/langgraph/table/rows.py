@@ -23,7 +23,7 @@ from countermand.agents.langgraph.task_positions import TaskPosition, without_nu
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serialization import canonical
-from countermand.saga.model.types import FrozenModel, JsonObject, Text
+from countermand.saga.model.types import FrozenModel, JsonObject, StoredModel, Text
 
 
 class CallStatus(StrEnum):
@@ -105,7 +105,7 @@ class ArgumentDigests(FrozenModel):
     edited_from: str = ""
 
 
-class PrecedingCalls(FrozenModel):
+class PrecedingCalls(StoredModel):
     """The identities of the earlier calls to which a new call relates.
 
     Attributes:
@@ -114,9 +114,6 @@ class PrecedingCalls(FrozenModel):
         invalid: The call with invalid arguments that this call retries, if any.
         skipped: The effects that were unclaimed, except those of parallel tasks.
     """
-
-    # The rows of 0.6 have a further field.
-    model_config = ConfigDict(extra="ignore")
 
     refused: tuple[str, ...] = ()
     read_by_model: tuple[str, ...] = ()

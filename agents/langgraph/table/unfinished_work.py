@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from pydantic import ConfigDict, JsonValue
+from pydantic import JsonValue
 
 from countermand.agents.langgraph.task_positions import (
     CALLED,
@@ -31,7 +31,7 @@ from countermand.agents.langgraph.task_positions import (
     is_handled,
     is_within,
 )
-from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject, StoredModel
 
 _RETURNED = -1
 """In the position of a waiting task, the superstep of an enclosing task that has returned. No running task has it."""
@@ -91,11 +91,8 @@ class EarlyStop(FrozenModel):
         return not are_parallel(position, self.position)
 
 
-class _UnfinishedWorkState(FrozenModel):
+class _UnfinishedWorkState(StoredModel):
     """The state of ``UnfinishedWork``, as the saga stores it."""
-
-    # A saga that 0.6 has begun may have further fields.
-    model_config = ConfigDict(extra="ignore")
 
     stops: tuple[EarlyStop, ...] = ()
     midway: tuple[AgentId, ...] = ()

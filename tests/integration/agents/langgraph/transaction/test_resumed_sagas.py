@@ -14,7 +14,8 @@ from langgraph.types import interrupt
 
 from countermand import Countermand, SagaRolledBack, irreversible
 from countermand.operations import ResidualAction, ResidualDecision, decide
-from countermand.saga.recovery.saga_reader import list_sagas
+from countermand.saga.records.listing import search_sagas
+from countermand.saga.records.search import SagaQuery
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -58,6 +59,14 @@ async def stopped(own: Countermand, graph: Any, given: object) -> Any:
     return await own.areport(graph, THREAD)
 
 
+async def until_listed(own: Countermand, saga_id: str, state: str) -> None:
+    async def is_listed_once() -> bool:
+        listed = await search_sagas(await own.client(), None, SagaQuery())
+        return [saga.state for saga in listed if saga.id == saga_id] == [state]
+
+    await until(is_listed_once)
+
+
 async def test_a_run_is_resumed_after_its_pivot_as_often_as_it_fails(own: Countermand, desk: Desk, mail: Any) -> None:
     nodes = [failing_once(mail, "receipt"), failing_once(desk.book, "seat"), failing_once(desk.book, "room")]
     graph = own.wrap(chain(*nodes, checkpointer=InMemorySaver()))
@@ -72,12 +81,17 @@ async def test_a_run_is_resumed_after_its_pivot_as_often_as_it_fails(own: Counte
     assert await own.areport(report.id) == report
     assert desk.made == ["receipt", "seat", "room"]
 
-    async def is_listed_as_committed() -> bool:
-        return [saga.state for saga in await list_sagas(await own.client(), limit=100) if saga.id == report.id] == [
-            "committed"
-        ]
+    await until_listed(own, report.id, "committed")
 
-    await until(is_listed_as_committed)
+
+async def test_a_resumed_run_is_listed_once_while_it_is_open(own: Countermand, desk: Desk) -> None:
+    nodes = [failing_once(desk.book, "seat"), lambda _: desk.book("room") and None, lambda _: interrupt("sure?")]
+    graph = own.wrap(chain(*nodes, checkpointer=InMemorySaver()), rollback="on_request", on_interrupt="hold")
+    kept = await stopped(own, graph, GO)
+
+    await graph.ainvoke(None, THREAD)
+
+    await until_listed(own, kept.id, "open")
 
 
 @pytest.mark.parametrize("waits_for_lease", [False, True])
