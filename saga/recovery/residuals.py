@@ -22,16 +22,12 @@ class Residuals:
         steps: In order. The list is shared with whoever runs their undos.
         final_state: The saga's state once no residual is left.
         is_revoked: Whether the saga had committed. Its irreversible steps are then expected to remain.
-        giving_up_settles: False only in a history in which a saga with a given-up step still needs attention.
     """
 
-    def __init__(
-        self, steps: list[SagaStep], final_state: SagaState, *, is_revoked: bool, giving_up_settles: bool = True
-    ) -> None:
+    def __init__(self, steps: list[SagaStep], final_state: SagaState, *, is_revoked: bool) -> None:
         self.steps = steps
         self.final_state = final_state
         self.is_revoked = is_revoked
-        self.giving_up_settles = giving_up_settles
 
     @property
     def held(self) -> list[SagaStep]:
@@ -47,7 +43,7 @@ class Residuals:
     def state(self) -> SagaState:
         """The saga's state, as its steps and the operators' decisions make it now."""
         state = rollback_state(self.steps, revoked=self.is_revoked)
-        if self.giving_up_settles and self.held and not self.unresolved:
+        if self.held and not self.unresolved:
             # Operators have left all that remains. That takes nothing from a saga whose effects stay anyway.
             return self.final_state if self.final_state in LASTING else SagaState.PARTLY_COMPENSATED
         # A saga that keeps its calls leaves effects anyway, so an accepted conflict does not change its state.

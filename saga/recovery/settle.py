@@ -86,9 +86,7 @@ class SettleSaga:
         if start.cause is not None:
             self._ledger.fail(start.cause)
         final_state = start.final_state or self._ledger.state_once_undone
-        self._residuals = Residuals(
-            self._steps, final_state, is_revoked=start.is_revoked, giving_up_settles=workflow.patched("give-up-settles")
-        )
+        self._residuals = Residuals(self._steps, final_state, is_revoked=start.is_revoked)
 
         self._first_report: SagaReport | None = None
         self._is_sealed = True
