@@ -188,7 +188,7 @@ async def test_a_checkpoints_stamp_stays_data(sagas: Countermand, chosen: list[s
     builder: Any = StateGraph(MessagesState)
     graph = builder.add_edge(START, END).compile(InMemorySaver())
     await graph.ainvoke(
-        GO, {**THREAD, "metadata": {SAGA_REF_KEY: json.dumps({"saga": "a", "run": "b", "earlier": value})}}
+        GO, {**THREAD, "metadata": {SAGA_REF_KEY: json.dumps({"saga": "a", "run": "b", "owner": value})}}
     )
 
     with pytest.raises(CountermandError, match="its metadata was changed"):
