@@ -5,7 +5,6 @@
 import os
 import uuid
 from collections.abc import Sequence
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Self
 
@@ -30,8 +29,6 @@ PRODUCTION = "TEST_PRODUCTION"
 NO_REDIS = "redis://127.0.0.1:1"
 GO: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
-NAMES_SUBAGENTS = version("langgraph") not in {"1.2.0", "1.2.1", "1.2.2", "1.2.3"}
-"""Older releases drop a subgraph's metadata, which has its agent's name."""
 
 
 def settings_for(client: Client, folder: Path) -> Settings:

@@ -12,9 +12,7 @@ from countermand import Countermand, Limit, Limits, Policy, SagaRolledBack
 from countermand.agents import TurnMiddleware
 from countermand.saga import CauseKind
 from order_desk.handoffs import handoff, next_agent
-from tests.support.own_graphs import GO, NAMES_SUBAGENTS, Desk, Scripted
-
-pytestmark = pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not show the name of an agent")
+from tests.support.own_graphs import GO, Desk, Scripted
 
 
 def two_agents(sagas: Countermand, desk: Desk, model: Scripted) -> Any:

@@ -25,7 +25,7 @@ from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import verify
 from countermand.saga.workflows.model_calls import usage_in
 from tests.support.audit.audited_sagas import in_the_log
-from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Obedient, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 
 
 class Metered(Scripted):
@@ -54,7 +54,6 @@ def kinds(entries: Iterable[AuditEntry]) -> str:
 
 
 @pytest.mark.real_temporal
-@pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not name a subgraph's agent")
 async def test_the_log_has_each_decision_verdict_call_and_undo_in_order(sagas: Countermand, desk: Desk) -> None:
     agent: Any = create_agent(Metered(script=["book:flight", "book:car"]), [desk.book], name="travel agent")
 
@@ -146,7 +145,6 @@ def test_langchains_summaries_shorten_a_conversation(sagas: Countermand, desk: D
     assert served or agent.get_state(THREAD).values["messages"][0].text == model.prompts[-1]
 
 
-@pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not name a subgraph's agent")
 def test_a_step_names_the_agent_that_chose_it(sagas: Countermand, desk: Desk) -> None:
     clerk = desk.agent("book:b", name="clerk")
     graph = sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO)))
