@@ -48,7 +48,7 @@ async def find_sagas(
 
 def as_listed(saga: SagaListItem) -> JsonObject:
     """A list item as JSON, without what only serves the search."""
-    fields = saga.model_dump(mode="json", exclude={"terms", "execution", "task_queue", "is_superseded"})
+    fields = saga.model_dump(mode="json", exclude={"terms", "execution", "task_queue", "is_superseded", "is_resumed"})
     return {**fields, "id": saga.name, "application": application_of(saga.task_queue)}
 
 

@@ -33,6 +33,7 @@ from countermand.saga.model.reports import (
     SagaState,
 )
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, Principal, SagaOptions
+from countermand.saga.model.workflow_helpers import next_segment
 
 _RECORD_BYTES = 128_000
 """The record's budget for arguments and results. The append activity reads the rest from the history."""
@@ -218,6 +219,7 @@ class SagaLedger:
             repeated=repeated_steps(self.steps),
             thread=self.thread,
             four_eyes=self.four_eyes,
+            is_resumed=next_segment().no > 1,
         )
 
     def _for_record(self, step: SagaStep) -> RecordedStep:

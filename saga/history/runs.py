@@ -129,6 +129,7 @@ class ClosedSaga(FrozenModel):
     thread: str = Field(default="", exclude_if=not_, description="The thread or the conversation in which it ran.")
     build: str = Field(default="", exclude_if=not_, description="That of its worker; set when it is written.")
     four_eyes: bool = Field(default=False, exclude_if=not_, description="That of its policy.")
+    is_resumed: bool = Field(default=False, exclude_if=not_, description="Written by the run that has resumed it.")
 
     @property
     def principal(self) -> Principal:

@@ -56,6 +56,7 @@ class SagaListItem(SearchableContents):
     cause: RollbackCause | None
     started: datetime
     is_superseded: bool = False
+    is_resumed: bool = False
 
     @property
     def name(self) -> str:

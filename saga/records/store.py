@@ -81,18 +81,8 @@ _DELETED_AT_ONCE = 200
 _EXPIRED_PER_SWEEP = 25 * _DELETED_AT_ONCE
 _JOBS_PER_SWEEP = 20
 
-_FROM_FIRST_VERSION = (
-    "started",
-    "task_queue",
-    "options",
-    "request",
-    "answer",
-    "repeated",
-    "thread",
-    "build",
-    "four_eyes",
-)
-"""The fields that describe a saga's original run. A later workflow, such as a revocation, must not replace them."""
+_OF_THE_RUN = ("options", "request", "answer", "repeated", "thread", "build", "four_eyes")
+"""The fields that describe a saga's run. Resuming the run replaces them, but a revocation does not."""
 
 
 class SagaCount(NamedTuple):
@@ -416,7 +406,7 @@ class SagaRecordStore(ClosedSagaStore):
     async def _list_items(self, client: Client, records: Select[int] | list[int]) -> list[SagaListItem]:
         """Return one list item for each record, the newest first. ``records`` is their ids, or a query for the ids.
 
-        A saga that closed several times has the text of its first version, and the state and cause of its last.
+        A saga that closed several times has the text of its run's end, and the state and cause of its last version.
         """
         location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
         rows = await self._rows(
@@ -429,10 +419,10 @@ class SagaRecordStore(ClosedSagaStore):
         items: dict[int, SagaListItem] = {}
         for record, started, is_superseded, sealed, tenant, account, saga, execution in rows:
             item = await unseal(client, sealed, location_of(_LIST_ITEM, tenant, account, saga, execution), SagaListItem)
-            first_item = items.get(record, item)
+            of_run = item if item.is_resumed else items.get(record, item)
             latest = {"state": item.state, "cause": item.cause, "started": EPOCH + timedelta(microseconds=started)}
             of_row = {"tenant": tenant, "execution": execution, "is_superseded": is_superseded}
-            items[record] = first_item.model_copy(update=latest | of_row)
+            items[record] = of_run.model_copy(update=latest | of_row)
         return list(items.values())
 
     async def _read(self, query: Callable[[Connection], T], *, default: T) -> T:
@@ -479,7 +469,9 @@ def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:
             steps[step.no, step.tool] = step
     ordered_steps = tuple(steps[key] for key in sorted(steps))
 
-    original = {field: getattr(versions[0], field) for field in _FROM_FIRST_VERSION}
+    run = next((version for version in reversed(versions) if version.is_resumed), versions[0])
+    original = {field: getattr(run, field) for field in _OF_THE_RUN}
+    original["started"] = versions[0].started
     original["task_queue"] = queue_of_record(versions[0].task_queue, versions[0].first_call)
     return versions[-1].model_copy(update={**original, "steps": ordered_steps})
 
@@ -511,6 +503,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
         state=saga.state,
         cause=saga.cause,
         started=saga.started,
+        is_resumed=saga.is_resumed,
     )
     location_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.first_call.execution)
     return SagaRecordWrite(

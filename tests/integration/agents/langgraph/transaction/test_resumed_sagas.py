@@ -9,15 +9,19 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import interrupt
 
 from countermand import Countermand, SagaRolledBack, irreversible
 from countermand.operations import ResidualAction, ResidualDecision, decide
+from countermand.saga.history.runs import read_closed
+from countermand.saga.history.temporal_queries import listed
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.search import SagaQuery
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
+from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 from tests.support.sagas.segments import rolled_back
 
@@ -61,8 +65,8 @@ async def stopped(own: Countermand, graph: Any, given: object) -> Any:
 
 async def until_listed(own: Countermand, saga_id: str, state: str) -> None:
     async def is_listed_once() -> bool:
-        listed = await search_sagas(await own.client(), None, SagaQuery())
-        return [saga.state for saga in listed if saga.id == saga_id] == [state]
+        sagas = await search_sagas(await own.client(), None, SagaQuery())
+        return [saga.state for saga in sagas if saga.id == saga_id] == [state]
 
     await until(is_listed_once)
 
@@ -127,6 +131,31 @@ async def test_a_revocation_of_a_resumed_run_undoes_all_its_calls(own: Counterma
 
     assert [(stop.id, stop.state) for stop in stops] == [(report.id, "kept")] * 2
     assert (revoked.state, desk.made, desk.cancelled) == ("compensated", ["seat", "room"], [1, 0])
+
+
+async def test_the_record_of_a_resumed_run_has_its_last_call_and_its_answer(own: Countermand, desk: Desk) -> None:
+    nodes = [failing_once(desk.book, "seat"), lambda _: desk.book("room") and {"messages": [AIMessage("All booked.")]}]
+    checkpointer = InMemorySaver()
+    graph = own.wrap(chain(*nodes, checkpointer=checkpointer), rollback="on_request")
+    keyed: Any = {"configurable": {"thread_id": "1", "idempotency_key": uuid.uuid4().hex}}
+    with pytest.raises(LookupError):
+        await graph.ainvoke(GO, keyed)
+    saga_id = (await graph.ainvoke(None, THREAD)).report.id
+    client = await own.client()
+
+    async def is_recorded() -> bool:
+        record = await read_closed(client, saga_id)
+        return record is not None and record.state == "committed"
+
+    await until(is_recorded)
+    for run in await listed(client, f"WorkflowId = '{saga_id}'"):
+        await delete_history(client, saga_id, run.run_id)
+    checkpointer.delete_thread("1")
+
+    repeated = await graph.ainvoke(GO, keyed)
+
+    assert (repeated["messages"][-1].text, desk.made) == ("All booked.", ["seat", "room"])
+    assert "room" in (await search_sagas(client, None, SagaQuery(id=saga_id)))[0].summary
 
 
 async def test_a_kept_run_that_was_revoked_is_not_resumed(own: Countermand, desk: Desk) -> None:
