@@ -30,12 +30,7 @@ class SeedMutation(NamedTuple):
 
 AGENTS = {
     "a task that starts again keeps its calls": SeedMutation(
-        0,
-        Change(
-            "agents/langgraph/task_positions.py",
-            "return not below or below[0].graph.startswith(DETACHED)",
-            "return False",
-        ),
+        7, Change("agents/langgraph/table/call_table.py", "self._lose(partial(is_replaced, by=position))", "return")
     ),
     "a task releases the calls of its siblings": SeedMutation(
         0,

@@ -185,7 +185,8 @@ async def test_the_decisions_of_the_inbox_are_replayed(sagas: Countermand, is_se
     hotel = Hotel()
     ada = Principal(user="ada")
     options: dict[str, Any] = {} if is_served else {"approvals": "inbox", "principal": ada}
-    graph = sagas.wrap(hotel.agent(approval="always"), policy=Policy(four_eyes=four_eyes), **options)
+    agent = hotel.agent(approval="always", alternatives=["item"])
+    graph = sagas.wrap(agent, policy=Policy(four_eyes=four_eyes), **options)
     client = await sagas.client()
 
     async def talk() -> None:

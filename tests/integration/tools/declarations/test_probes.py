@@ -52,7 +52,7 @@ def test_a_failed_record_that_a_probe_finds_commits_nothing(sagas: Countermand, 
     ("record", "options"),
     [
         ({"status": "shipped"}, {"refusals": [lambda call: call.result["status"] != "confirmed"]}),
-        pytest.param(("Error: card declined", {"id": 1}), {}, marks=pytest.mark.nightly),
+        pytest.param(("Error: card declined", {"id": 1}), {"refusals": ()}, marks=pytest.mark.nightly),
         pytest.param({"status": "unpaid"}, {"success": lambda _: Unawaited()}, marks=pytest.mark.nightly),
     ],
     ids=["it has moved on", "with an artifact", "an async check"],
