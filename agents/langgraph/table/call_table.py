@@ -227,8 +227,7 @@ class CallTable:
             return False
         later = self.records[self.records.index(refused) + 1 :]
         lost = (each for each in later if each.unclaimed and each.may_have_effect)
-        went_on_to = next((each for each in lost if not are_parallel(refused.branch, each.position)), refused)
-        return refused.is_from_earlier_turn or not went_on_to.is_call_of(refused.tool, refused.fingerprint)
+        return refused.is_from_earlier_turn or any(not are_parallel(refused.branch, each.position) for each in lost)
 
     def match_request(
         self, tool: str, args: JsonObject, call_id: str, made_for_it: Callable[[CallRecord], bool]
