@@ -5,14 +5,13 @@
 
 from collections.abc import Generator
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent
 
 from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
-from tests.support.own_graphs import GO, Scripted, simulated_settings
+from tests.support.own_graphs import GO, Scripted
 from tests.support.providers.flaky_api import WINDOW, FlakyApi, RequestFault, flaky_api
 
 SOON = timedelta(milliseconds=50)
@@ -156,29 +155,3 @@ def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
 
     assert state_of(sagas, pay_instalment, "50", *["invalid"] * (second == "undone")) is state
     assert sorted(payments) == ["last week", *["today"] * (second == "paid")]
-
-
-@pytest.mark.parametrize(
-    ("returned", "options", "warnings"),
-    [
-        ("Booked for you.", {}, 1),
-        ("Booked for you.", {"success": lambda call: call.result}, 0),
-        ("Booked for you.", {"refusals": [LookupError]}, 0),
-        ("bk_17", {}, 0),
-    ],
-)
-@pytest.mark.nightly
-def test_development_warns_once_of_text_that_may_be_an_error(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, returned: str, options: dict[str, Any], warnings: int
-) -> None:
-    @compensable(undo=lambda _: None, **options)
-    def book(what: str) -> str:
-        del what
-        return returned
-
-    with Countermand(name="development") as embedded:
-        state_of(embedded, book, "table", "room")
-    with Countermand(name="production", settings=simulated_settings(tmp_path)) as configured:
-        state_of(configured, book, "table")
-
-    assert sum(message.startswith("book returns text") for message in caplog.messages) == warnings

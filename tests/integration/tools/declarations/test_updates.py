@@ -59,7 +59,11 @@ def test_a_slow_read_gets_the_timeout_of_its_tool(sagas: Countermand) -> None:
         return ticket
 
     @restorable(
-        read=read, write=lambda call: ticket.update(call.value), locks=uuid.uuid4().hex, timeout=timedelta(minutes=1)
+        read=read,
+        write=lambda call: ticket.update(call.value),
+        sets=lambda _: {"status": "closed"},
+        locks=uuid.uuid4().hex,
+        timeout=timedelta(minutes=1),
     )
     def close() -> None:
         ticket["status"] = "closed"
