@@ -53,7 +53,7 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.exception_formatting import MAX_CHARACTERS, as_one_line
+from countermand.saga.model.exception_formatting import MAX_CHARACTERS, as_one_line, for_developer
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.pipeline.http_and_network_errors import (
     cause_of,
@@ -77,8 +77,8 @@ from countermand.tools.results import fault_in
 _TOO_GENERAL = (Exception, RuntimeError, TypeError, AttributeError, NameError, AssertionError)
 _NEVER_SUGGESTED = (OSError, ExceptionGroup, JSONDecodeError, ValidationError, TemporalError)
 
-_ADVISE_BUSY = 'If nothing has happened before this error, not even in a retry, let classify= return "busy" for it'
-_ADVISE_KEY_OR_PROBE = "To resolve such a call without a person, declare a probe, or take an idempotency_key"
+_ADVISE_BUSY = 'if nothing has happened before this error, not even in a retry, let classify= return "busy" for it'
+_ADVISE_KEY_OR_PROBE = "to resolve such a call without a person, declare a probe, or take an idempotency_key"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +142,7 @@ class ToolErrorClassifier:
                 return _ADVISE_BUSY
         elif kind := self.type_to_declare(raised):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
-            return f"If {_full_name(kind)} always means that nothing happened, {change}"
+            return f"if {_full_name(kind)} always means that nothing happened, {change}"
         if self.idempotent or self.has_probe:
             # The saga can already resolve an unknown outcome by itself.
             return ""
@@ -262,13 +262,13 @@ def _with_advice(text: str, advice: str, saga_id: str) -> str:
         return text
     # Mask the text before it is cut: masking could make it longer again.
     line = masked_for_log(as_one_line(text))
-    room = MAX_CHARACTERS - len(f" …. {advice}")
+    room = MAX_CHARACTERS - len(for_developer(" …", advice))
     if len(line) > room:
         line = f"{line[:room]} …"
     if line != text.strip():
         # The report will lack a part of the text.
         log_for_saga(f"the full error of the provider: {text}", saga_id)
-    return f"{line.rstrip('.: ')}. {advice}"
+    return for_developer(line.rstrip(".: "), advice)
 
 
 def _full_name(kind: type) -> str:

@@ -152,7 +152,7 @@ def test_a_server_error_is_unknown_even_if_it_is_declared(client: str, provider:
     meaning = judge(error_for(500, client, provider, wrap), refusals=(kind, stripe.StripeError))
 
     assert type(meaning) is ClassifiedFault
-    assert str(meaning).endswith("declare a probe, or take an idempotency_key")
+    assert str(meaning).endswith("declare a probe, or take an idempotency_key)")
 
 
 @pytest.mark.parametrize("client", CLIENTS)
@@ -163,7 +163,7 @@ def test_a_lost_answer_is_unknown(client: str, provider: Provider, wrap: Wrapper
     meaning = judge(error, refusals=(kind,))
 
     assert type(meaning) is ClassifiedFault
-    assert str(meaning).endswith("declare a probe, or take an idempotency_key")
+    assert str(meaning).endswith("declare a probe, or take an idempotency_key)")
     assert type(judge(error, is_read=True)) is ClassifiedFault
 
 
@@ -268,7 +268,7 @@ def test_a_server_behind_a_tool_refuses_only_if_that_is_declared() -> None:
     undeclared = judge(error, forwards=True)
 
     assert type(undeclared) is ClassifiedFault
-    assert str(undeclared).endswith("declare refusals=(ToolException,)")
+    assert str(undeclared).endswith("declare refusals=(ToolException,))")
     assert type(judge(error, forwards=True, refusals=(ToolException,))) is ToolRefused
 
 
@@ -287,14 +287,14 @@ def test_the_model_reads_the_tool_exception_of_a_read(cause: Exception | None) -
     ids=repr,
 )
 def test_no_advice_would_hide_an_effect(error: Exception) -> None:
-    assert str(judge(error)).endswith("declare a probe, or take an idempotency_key")
+    assert str(judge(error)).endswith("declare a probe, or take an idempotency_key)")
     assert "declare" not in str(judge(error, idempotent=True))
 
 
 def test_the_advice_survives_a_long_text() -> None:
     meaning = judge(ConnectionSoldOut("write to a@b.cd\n" * 100))
 
-    assert as_one_line(masked_for_log(as_one_line(meaning))).endswith("declare refusals=(ConnectionSoldOut,)")
+    assert as_one_line(masked_for_log(as_one_line(meaning))).endswith("declare refusals=(ConnectionSoldOut,))")
 
 
 def test_the_text_of_a_hidden_cause_stays_hidden() -> None:

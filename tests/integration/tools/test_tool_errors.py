@@ -64,7 +64,7 @@ def test_only_the_developer_reads_what_to_declare(sagas: Countermand, desk: Desk
 
     error = rolled_back(sagas, desk.agent("create_group:shop", tools=[group_tool(provider)]))
 
-    assert "If botocore.exceptions.ClientError always means that nothing happened, declare refusals=(" in str(error)
+    assert "if botocore.exceptions.ClientError always means that nothing happened, declare refusals=(" in str(error)
     assert "refusals" not in error.report.for_customer().model_dump_json()
     assert [message for message in error.state["messages"] if "refusals" in message.text] == []
 
