@@ -23,7 +23,7 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolUnavailable,
 )
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.types import EffectKind, FrozenModel
 from countermand.tools.adapters.saga_tool import content_of
@@ -153,6 +153,7 @@ def test_a_server_error_is_unknown_even_if_it_is_declared(client: str, provider:
 
     assert type(meaning) is ClassifiedFault
     assert str(meaning).endswith("declare a probe, or take an idempotency_key)")
+    assert "probe" not in without_detail(str(meaning)), "an operator does not read it"
 
 
 @pytest.mark.parametrize("client", CLIENTS)
