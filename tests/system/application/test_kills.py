@@ -152,7 +152,9 @@ async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effect
     def agrees() -> bool:
         return sorted(map(str, tmp_path.glob("*.rented"))) == chat.known_effects
 
-    async with _module(settings, chat_app.__name__) as victims, Countermand(name="chat", settings=settings) as survivor:
+    # Another test's module has a tool named ``rent`` too, so this process would register neither by itself.
+    survivor = Countermand(chat_app.rent, chat_app.rent_if_approved, name="chat", settings=settings)
+    async with _module(settings, chat_app.__name__) as victims, survivor:
         with chat_app.open_chat(survivor, tmp_path) as chat:
             for no in range(60 if full else 6):
                 calls = chance.choices(["rent", "rent_if_approved", "!"], [6, 1, 1], k=chance.randint(1, 2))
