@@ -27,7 +27,7 @@ from countermand.saga.audit.receipt_checks import read_leaf
 from countermand.saga.model.masking import SECRET
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.servers.web.saga_detail import read_view
-from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
+from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, Desk, Scripted, asks, chain, says
 
@@ -81,8 +81,13 @@ async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -
     assert f"Reference: {turn.saga.id}" in turn.text
     assert INTERNAL not in f"{turn.text} {view.shown(with_errors=False)}"
     assert INTERNAL in str(view.shown(with_errors=True))
-    with read_log(log_location(sagas.settings)) as log:
-        assert read_leaf(log.leaves_of(turn.saga.id)[0]).entries[0].actor == "customer:eve"
+
+    async def names_the_customer() -> bool:
+        # A saga that needs attention has a second segment, whose receipt may be appended first.
+        with read_log(log_location(sagas.settings)) as log:
+            return "customer:eve" in [read_leaf(leaf).entries[0].actor for leaf in log.leaves_of(turn.saga.id)]
+
+    await until(names_the_customer)
 
 
 @pytest.mark.parametrize("node", [in_a_tool, in_an_undo])
