@@ -3,8 +3,10 @@
 Web frameworks keep a database connection for each thread. A row that a call has inserted in its request's open
 transaction is invisible to any other thread, where an undo would find nothing to do, and report success.
 
-Only the call's own run or block lends its thread. In a later request, the thread has another database transaction,
-whose rollback would take the undo back.
+A database transaction that began after the call could roll the undo back, and leave the call's row. So only the call's
+own run or block lends its thread, and not from within a later transaction.
+
+Any other undo runs in the background, once the call's transaction has ended. Only Django shows its transactions.
 """
 
 import asyncio
@@ -13,9 +15,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from countermand.saga.client.django_transactions import DjangoTransactions
 from countermand.saga.client.loop_bridge import CallerJob, SyncCaller, WaitingCaller, outcome_of
+from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.pipeline.attempts import in_thread
 
 T = TypeVar("T")
@@ -29,11 +33,11 @@ class CallerThread:
     """
 
     def __init__(self) -> None:
-        self.caller: WaitingCaller | None = None
+        self.caller: SyncCaller[Any] | None = None
         self._callbacks: set[CallerJob[Any]] = set()
         self._ping: CallerJob[None] | None = None
 
-    def waiting_caller(self) -> WaitingCaller | None:
+    def waiting_caller(self) -> SyncCaller[Any] | None:
         """The caller that takes jobs; None if it has left, or hangs in code whose time is up.
 
         A hanging call must not keep its own probe, or the rollback, from running.
@@ -43,11 +47,8 @@ class CallerThread:
             return None
         return caller if caller.running_jobs() <= self._callbacks else None
 
-    async def run(self, function: Callable[[], T]) -> T:
-        """Run a blocking function on this thread if it is waiting, and otherwise in the background."""
-        if (caller := self.waiting_caller()) is None:
-            return await in_thread(function)
-
+    async def run(self, function: Callable[[], T], caller: WaitingCaller) -> asyncio.Future[T]:
+        """Have the waiting caller run a blocking function. The outcome is cancelled if the caller leaves first."""
         context = copy_context()
         # The function may call a tool from an event loop of its own, which must not wait for this very thread.
         context.run(thread_of_call.set, None)
@@ -55,7 +56,7 @@ class CallerThread:
         self._callbacks.add(job)
         caller.offer(job)
         try:
-            outcome = await outcome_of(job)
+            return await outcome_of(job)
         except asyncio.CancelledError:
             # The attempt was given up. The thread gets no further callback until it shows that it takes jobs again.
             job.outcome.cancel()
@@ -64,8 +65,26 @@ class CallerThread:
             raise
         finally:
             self._callbacks.discard(job)
-        # A job is withdrawn if its caller leaves before it begins.
-        return await in_thread(function) if outcome.cancelled() else outcome.result()
+
+
+class CallOrigin(NamedTuple):
+    """The thread that has made a call, and the database transactions that it was in."""
+
+    thread: CallerThread
+    transactions: DjangoTransactions
+
+    def waiting_caller(self) -> WaitingCaller | None:
+        """The thread's caller, unless that waits within a database transaction that began after the call."""
+        caller = self.thread.waiting_caller()
+        return None if caller is None or caller.transactions.has_begun_any_since(self.transactions) else caller
+
+    def check_visible(self) -> None:
+        """Raise ``ToolUnavailable`` while other threads can't see what the call has written.
+
+        Waiting here could deadlock, since the transaction may end only after the rollback has returned.
+        """
+        if self.transactions.open:
+            raise ToolUnavailable("the database transaction in which the call was made is still open")
 
 
 class CallerThreads:
@@ -74,23 +93,28 @@ class CallerThreads:
     def __init__(self) -> None:
         self._threads = defaultdict[Thread, CallerThread](CallerThread)
 
-    def add(self, caller: WaitingCaller) -> CallerThread | None:
-        """Record that a caller waits, and return its thread. Returns None for a task, whose loop must not block."""
+    def add(self, caller: WaitingCaller) -> CallOrigin | None:
+        """Record that a caller waits, and return where. Returns None for a task, whose loop must not block."""
         if not isinstance(caller, SyncCaller):
             return None
         thread = self._threads[caller.thread]
         thread.caller = caller
-        return thread
+        return CallOrigin(thread, caller.transactions)
 
 
-thread_of_call: ContextVar[CallerThread | None] = ContextVar("thread_of_call", default=None)
+thread_of_call: ContextVar[CallOrigin | None] = ContextVar("thread_of_call", default=None)
 """In the activity of an undo, a probe or a read: the thread of its call, if this process has made that in sync code."""
 
 
 async def in_thread_of_call(function: Callable[[], T]) -> T:
     """Run a blocking callback where its call ran, if possible, and otherwise in the background."""
-    thread = thread_of_call.get()
-    return await (thread.run(function) if thread else in_thread(function))
+    if origin := thread_of_call.get():
+        if caller := origin.waiting_caller():
+            outcome = await origin.thread.run(function, caller)
+            if not outcome.cancelled():
+                return outcome.result()
+        origin.check_visible()
+    return await in_thread(function)
 
 
 def _without_callers_error(function: Callable[[], T]) -> T:

@@ -23,6 +23,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import anyio
 from typing_extensions import override
 
+from countermand.saga.client.django_transactions import DjangoTransactions
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import JsonObject
 
@@ -211,6 +212,7 @@ class SyncCaller(WaitingCaller, Generic[T]):
 
     def __init__(self, submit: SubmitCoroutine, work: EngineWork[T]) -> None:
         super().__init__()
+        self.transactions = DjangoTransactions.of_this_thread()
         self._inbox = SimpleQueue[_Message]()
         self.outcome: Future[T] = submit(work(self))
         self.outcome.add_done_callback(lambda _: self.send(None))

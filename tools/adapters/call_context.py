@@ -25,7 +25,7 @@ from langchain_core.runnables.config import RunnableConfig, var_child_runnable_c
 from pydantic import JsonValue
 from temporalio import activity
 
-from countermand.saga.client.caller_threads import CallerThread, thread_of_call
+from countermand.saga.client.caller_threads import CallOrigin, thread_of_call
 from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
@@ -66,14 +66,14 @@ class _CapturedResult:
 
 @dataclass
 class CapturedCallContext:
-    """A call's context variables, the application's entries of its ``configurable``, its thread and its result.
+    """A call's context variables, the application's entries of its ``configurable``, its origin and its result.
 
     ``read_error`` is what the tool's own ``read`` has raised to refuse the call.
     """
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
-    thread: CallerThread | None = None
+    origin: CallOrigin | None = None
     read_error: Exception | None = None
     _held: _CapturedResult | None = None
 
@@ -241,7 +241,7 @@ def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awa
             for variable, value in variables.items():
                 stack.enter_context(bound(variable, value))
             stack.enter_context(bound(held_result, context.held()))
-            stack.enter_context(bound(thread_of_call, context.thread))
+            stack.enter_context(bound(thread_of_call, context.origin))
             if context.settings:
                 # This is where ``ensure_config`` and a ``RunnableConfig`` parameter get their ``configurable``.
                 stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))

@@ -428,8 +428,8 @@ class StepCall:
             caller,
             partial(self._code.job, invocation, args),
         )
-        thread = transaction.caller_threads.add(caller)
-        self._code.context.thread = None if dispatcher.detached else thread
+        origin = transaction.caller_threads.add(caller)
+        self._code.context.origin = None if dispatcher.detached else origin
         with transaction.run_state.sending() as state_delta:
             call = transaction.saga_client.call(
                 request.model_copy(update={"state_delta": state_delta}), dispatcher, transaction.decisions

@@ -138,7 +138,7 @@ class AttemptDispatcher:
 
     async def _resend_for_undo(self, step: StepContext) -> BaseModel:
         """Repeat the call where its undo will run. Neither ``close`` nor the caller's leaving prevents that."""
-        if self.context.thread and (waiting := self.context.thread.waiting_caller()):
+        if self.context.origin and (waiting := self.context.origin.waiting_caller()):
             resend = self._caller.in_context(self._attempt(step))
             waiting.offer(resend)
             try:
@@ -147,6 +147,8 @@ class AttemptDispatcher:
                 # A caller that leaves withdraws the jobs that it has not begun.
                 if not waiting.left or activity.is_cancelled():
                     raise
+        if self.context.origin:
+            self.context.origin.check_visible()
         resend = replace(self._attempt(step), threads=threads_of_attempt(), is_concurrent=True)
         self._caller.start_in_background(resend)
         return await await_call(resend.outcome, resend.started, resend.interrupt)
