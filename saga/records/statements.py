@@ -370,6 +370,13 @@ def lacks(term: str) -> ColumnElement[bool]:
     return ~exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term == term)
 
 
+def last_lacking(term: str, *, after_leaf: int) -> Select[int, int]:
+    """Build the query for the last leaf of the newer versions, and the last end of those that lack a search term."""
+    last_end = func.max(RecordVersionRow.decided).filter(lacks(term))
+    query = select(func.max(RecordVersionRow.leaf), last_end).join(RecordRow, RecordRow.id == RecordVersionRow.record)
+    return query.where(RecordVersionRow.leaf > after_leaf)
+
+
 def open_holders_of(lock_digests: Collection[str]) -> Select[str]:
     """Build the query for the sagas that hold one of these locks, and have no record yet."""
     # The owner of a lock is ``<saga id>:<execution>``. A revocation holds it for that owner, from another workflow.

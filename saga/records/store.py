@@ -124,6 +124,8 @@ class SagaRecordStore(ClosedSagaStore):
         self._retention = retention
         self._watermarks = watermarks
         self._unindexed_terms = LRUCache[tuple[str, str], set[str]](_CACHED_RECORDS)
+        self._unindexed_until = 0
+        self._last_leaf = -1
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
@@ -299,16 +301,22 @@ class SagaRecordStore(ClosedSagaStore):
         later = statements.ended_after(saga)
         found = [*await self._rows(later.where(statements.has_any([*effects, *ids])))]
 
-        # Only a saga from before the index of effects can be followed by others that are not in it.
-        is_unindexed = statements.lacks(HAS_EFFECT_TERMS)
-        if effects and await self._rows(select(RecordRow.id).filter_by(saga=saga.id).where(is_unindexed)):
-            unindexed = await self._rows(later.where(is_unindexed))
+        # The search for records that lack a term reads all later ones, so it runs only if there may be any.
+        if effects and await self._last_unindexed_end() >= microseconds(saga.started):
+            unindexed = await self._rows(later.where(statements.lacks(HAS_EFFECT_TERMS)))
             found += [row for row in unindexed if (await self._read_effect_terms(client, *row)).intersection(effects)]
         return found
 
     async def is_locked_by_open_saga(self, client: Client, locks: Collection[str]) -> bool:
         """Whether a saga holds one of these locks, and has no record yet."""
         return bool(await self._rows(statements.open_holders_of([digest([client.namespace, name]) for name in locks])))
+
+    async def _last_unindexed_end(self) -> int:
+        """When the last saga ended whose record lacks its ``effect_terms``. Each version is read only once."""
+        for leaf, ended in await self._rows(statements.last_lacking(HAS_EFFECT_TERMS, after_leaf=self._last_leaf)):
+            self._last_leaf = max(self._last_leaf, leaf or 0)
+            self._unindexed_until = max(self._unindexed_until, ended or 0)
+        return self._unindexed_until
 
     async def _read_effect_terms(self, client: Client, saga_id: str, execution: str) -> set[str]:
         """Read a record's ``effect_terms`` from its body. They are cached, since a job asks for each of its steps."""

@@ -1,9 +1,11 @@
 """A revocation harms no later saga, and is not refused for one that it can't harm."""
 
 import asyncio
+import sqlite3
 import uuid
 from collections import Counter
 from collections.abc import Generator
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,7 @@ from countermand.agents import revoke_transaction
 from countermand.agents.chat.client import ChatClient
 from countermand.cli.commands.chat.repl import ChatTerminal
 from countermand.operations import NotRevocable
+from countermand.runtime.databases import log_location
 from countermand.saga.revocation.client import RevocationReport
 from tests.support.own_graphs import Obedient, chain, simulated_settings
 
@@ -217,6 +220,16 @@ def test_a_later_saga_that_cannot_be_harmed_is_no_conflict(shop: Shop, older: st
     first, _ = shop.commit(older), shop.commit(later, Principal(user=user))
 
     assert outcomes(shop.confirm(shop.preview(id=first))) == ["compensated"]
+
+
+def test_a_later_saga_is_found_if_a_worker_of_an_earlier_release_has_recorded_it(shop: Shop) -> None:
+    first = shop.commit("add:lamp")
+    assert outcomes(shop.preview(id=first)) == ["undo"]
+    second = shop.commit("add:lamp")
+    with closing(sqlite3.connect(log_location(shop.sagas.settings))) as database, database:
+        database.execute("DELETE FROM saga_terms WHERE record = (SELECT id FROM saga_records WHERE saga = ?)", [second])
+
+    assert outcomes(shop.preview(id=first)) == ["conflict"]
 
 
 def test_an_older_saga_is_no_conflict_when_its_revocation_has_ended_later(shop: Shop) -> None:
