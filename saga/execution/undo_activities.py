@@ -170,9 +170,7 @@ async def _undo_step(
         # An undo that is pending at its provider has passed this check.
         must_ask = not step.is_forced and loaded.call.undo_reference is None
         if must_ask:
-            is_repeat = step.check is not None or loaded.call.attempt > 1
-            check = check_undoable_again if is_repeat else check_undoable
-            await check(tool, loaded.call, loaded.args, loaded.result)
+            await _check_still_undoable(step, tool, loaded)
             await _check_harms_no_saga(step, tool, loaded)
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
@@ -182,6 +180,18 @@ async def _undo_step(
                 await _raise_objection(tool, loaded, refusal)
             raise
     return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _check_still_undoable(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:
+    """Raise ``UndoConflict`` if ``undoable`` objects, right before an attempt at the undo."""
+    if step.check is None and loaded.call.attempt == 1:
+        await check_undoable(tool, loaded.call, loaded.args, loaded.result)
+        return
+    try:
+        await check_undoable_again(tool, loaded.call, loaded.args, loaded.result)
+    except UndoConflict as objection:
+        # The obstacle may be the work of an attempt without a response, which an operator must know before accepting.
+        raise UndoConflict(f"{objection}, or an earlier attempt has undone it", objection.conflict) from objection
 
 
 async def _check_harms_no_saga(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:

@@ -128,6 +128,14 @@ def test_the_report_says_why_a_saga_stays_whole(sagas: Countermand) -> None:
         ]
 
 
+def test_the_report_does_not_hide_that_an_undo_without_a_response_may_be_the_obstacle(sagas: Countermand) -> None:
+    shop = Shop(cancel=[Shop.fail])
+
+    with ran(sagas, *shop.tools(), gift_wrap) as (_, report):
+        assert (report.state, shop.status) == ("needs_attention", "cancelled")
+        assert report.residuals[0].message.endswith("or an earlier attempt has undone it")
+
+
 @pytest.mark.parametrize(
     ("options", "is_paid"),
     [({"is_hold": True}, False), ({"independent_undo": True}, True), ({"undoable": lambda _: "shipped"}, True)],
