@@ -106,6 +106,11 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
         returns_unjudged_text=not classifier.can_judge_text and (forwards or _may_be_text(result_type(returns))),
     )
     may_be_pending = Pending in (returns, *get_args(returns))
+    if may_be_pending and declared.options.get("probe") and declared.options.get("probe_by", "values") == "values":
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} may return Pending, and a probe by values can't tell which of two equal calls has "
+            "finished: let it look for call.key or call.reference, and declare probe_by='key' or 'reference'"
+        )
     return tool, SagaToolDefinition(spec, code, classifier, declared, parameters, may_be_pending=may_be_pending)
 
 

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from countermand import Call, Countermand, Matches, Money, Pending, SagaRolledBack, Selection, StepContext, compensable
 from countermand.operations import NotRevocable
+from countermand.saga.model.errors import ToolDeclarationError
 from tests.integration.tools.declarations.support import SOON, rolled_back_after
 
 
@@ -101,6 +102,14 @@ def test_a_refusal_that_a_probe_finds_ends_a_pending_call(sagas: Countermand) ->
     report = rolled_back_after(sagas, transfer)
 
     assert (report.steps[0].outcome, report.state) == ("refused", "compensated")
+
+
+def test_a_tool_that_may_be_pending_is_rejected_with_a_probe_by_values() -> None:
+    def transfer(cents: int) -> int | Pending:
+        return cents
+
+    with pytest.raises(ToolDeclarationError, match="declare probe_by='key' or 'reference'"):
+        compensable(undo=lambda _: None, probe=lambda _: None)(transfer)
 
 
 def test_a_probe_that_returns_zero_causes_no_second_effect(sagas: Countermand) -> None:
