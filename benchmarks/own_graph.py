@@ -2,7 +2,8 @@
 
 A run has the mix of real conversations: 1 write, 4 reads and 6 model calls, all instant. Countermand has a SQLite
 checkpointer, an audit log and encryption. The peers need no checkpointer, and have a hand-written saga. What each adds
-is measured against the bare graph with and without that checkpointer. All run in this process, in turns.
+is measured against the bare graph with and without that checkpointer. ``protocol_floor.py`` shows how much of our
+time is Temporal's. All run in this process, in turns.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import protocol_floor
 from keys import create_keys
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph_app import (
@@ -155,14 +157,18 @@ async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict
         for name, run in contenders.items():
             p50[name].append(median(turn[name] for turn in turns))
             rate[name].append(await per_second(run, runs))
-    added = [
-        (p50["countermand"][no] - p50["bare_with_checkpointer"][no]) / (p50["dbos"][no] - p50["bare"][no])
-        for no in range(rounds)
-    ]
+
+    def added_vs_dbos(name: str) -> list[float]:
+        added = [p50[name][no] - p50["bare_with_checkpointer"][no] for no in range(rounds)]
+        return [added[no] / (p50["dbos"][no] - p50["bare"][no]) for no in range(rounds)]
+
     ratios = {
         "p50_ratio": [p50["countermand"][no] / p50[PEER][no] for no in range(rounds)],
         "throughput_ratio": [rate["countermand"][no] / rate[PEER][no] for no in range(rounds)],
-        "added_vs_dbos": added,
+        "added_vs_dbos": added_vs_dbos("countermand"),
+        "floor_p50_ratio": [p50["floor"][no] / p50[PEER][no] for no in range(rounds)],
+        "floor_throughput_ratio": [rate["floor"][no] / rate[PEER][no] for no in range(rounds)],
+        "floor_added_vs_dbos": added_vs_dbos("floor"),
     }
     return {
         **{name: {"p50_ms": round(median(p50[name]), 1), "per_second": round(median(rate[name]), 1)} for name in p50},
@@ -188,7 +194,9 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
         client = await sagas.client()
-        guarded = sagas.wrap(build(think, tools_node(guarded_book)).compile(checkpointer=saver))
+        guarded = sagas.wrap(build(think, tools_node(guarded_book)).compile(checkpointer=saver), reads=[look_up.name])
+        plain = await Client.connect(settings.temporal_host, namespace=settings.namespace)
+        await stack.enter_async_context(protocol_floor.worker(plain))
 
         async def ours() -> object:
             result: Any = await guarded.ainvoke(START_STATE, new_thread())
@@ -200,6 +208,7 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         contenders = {
             "countermand": ours,
             PEER: await on_temporal(stack, settings),
+            "floor": protocol_floor.runner(plain, saver),
             "dbos": on_dbos(stack, folder),
             "bare_with_checkpointer": lambda: saving.ainvoke(START_STATE, new_thread()),
             "bare": lambda: bare.ainvoke(START_STATE),
