@@ -36,6 +36,8 @@ from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.saga.recovery.send import reopen
 from countermand.saga.recovery.terminated_saga import is_lost, recover_located
 
+_OF_NO_STEP = "its key is not that of a step: another system has made it, or the undo of another call, which needs it"
+
 
 class DiscrepancyKind(StrEnum):
     """How provider and saga disagree.
@@ -257,7 +259,8 @@ def _check_effect(
         # A later call has taken the effect over, as a capture does with a hold.
         return None
     if ledger is None:
-        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, "no saga with this key has a history (any more)")
+        detail = "no saga with this key has a history (any more)" if parse_call_key(effect.key) else _OF_NO_STEP
+        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, detail)
 
     saga = ledger.saga
     step = _step_with(saga, effect.key, tool.name)
