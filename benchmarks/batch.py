@@ -35,7 +35,6 @@ from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import ChatClient
@@ -51,6 +50,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.log import AuditLog
+from countermand.saga.model.ids import queue_of_batches
 from countermand.settings import Queues, Settings
 from order_desk import agents
 from order_desk.client import providers_at
@@ -149,7 +149,7 @@ class Bench:
             options=SagaOptions(),
             limit=limit,
         )
-        await batches.start(self.client, batch, lines, settings, task_queue=batches.queue_of_batches(QUEUE))
+        await batches.start(self.client, batch, lines, settings, task_queue=queue_of_batches(QUEUE))
         return batch
 
     async def plain(self, count: int) -> float:

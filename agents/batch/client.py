@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from sqlalchemy import ColumnElement
 from temporalio.client import (
@@ -25,9 +26,9 @@ from temporalio.common import Priority, QueryRejectCondition
 from temporalio.service import RPCError
 
 from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, amend, duplicate_check, is_same_file
-from countermand.agents.batch.dispatch import cancel_sagas
+from countermand.agents.batch.control import WAITS, WAKE, cancel_sagas
 from countermand.agents.batch.lines import BatchLine
-from countermand.agents.batch.outcomes import read_result
+from countermand.agents.batch.outcomes import LineResult, read_result
 from countermand.agents.batch.snapshot import read_snapshot, with_undeclared_calls
 from countermand.agents.batch.state import CANCELLED, BatchItem, BatchSettings, BatchState, BatchStatus, EndedAttempt
 from countermand.agents.batch.store import (
@@ -41,8 +42,7 @@ from countermand.agents.batch.store import (
     no_check,
     retried_on_conflict,
 )
-from countermand.agents.batch.workflow import WAKE, BatchWorkflow
-from countermand.agents.chat.turn_io import BatchLineWait
+from countermand.agents.chat.line_waits import BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.audit.database import JobItemRow
 from countermand.saga.audit.entries import digest
@@ -52,7 +52,7 @@ from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather, if_found, owned_by
 from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.errors import AuditError, IdempotencyError
-from countermand.saga.model.ids import BATCH, BATCH_QUEUE, RESERVED
+from countermand.saga.model.ids import BATCH, BATCH_TYPE, RESERVED
 from countermand.saga.model.types import Principal
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.namespace_database import register_database
@@ -72,14 +72,9 @@ _WORKER_WITHIN = timedelta(seconds=6)
 _NOT_ABORTED = {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED}
 
 
-def handle_of(client: Client, batch_id: str) -> WorkflowHandle[BatchWorkflow, None]:
+def handle_of(client: Client, batch_id: str) -> WorkflowHandle[Any, None]:
     """A handle to the latest run of the batch's workflow."""
-    return client.get_workflow_handle_for(BatchWorkflow.run, f"{BATCH}{batch_id}")
-
-
-def queue_of_batches(task_queue: str) -> str:
-    """The task queue for batch workflows, which a worker serves in addition to its own, with separate slots."""
-    return f"{task_queue}{BATCH_QUEUE}"
+    return client.get_workflow_handle(f"{BATCH}{batch_id}")
 
 
 def check_batch_id(batch_id: str) -> None:
@@ -236,7 +231,7 @@ async def _wake(client: Client, state: BatchState) -> None:
     if state.is_idle:
         return
     await client.start_workflow(
-        BatchWorkflow.run,
+        BATCH_TYPE,
         state.id,
         id=f"{BATCH}{state.id}",
         task_queue=state.task_queue,
@@ -302,7 +297,7 @@ async def has_worker(client: Client, batch_id: str) -> bool:
     """Whether a worker responds for the batch's workflow. Also True if that workflow is closed and needs none."""
     try:
         await handle_of(client, batch_id).query(
-            BatchWorkflow.waits,
+            WAITS,
             reject_condition=QueryRejectCondition.NOT_OPEN,
             rpc_timeout=QUERY_TIMEOUT,
         )
@@ -341,7 +336,7 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
         if not snapshot.state.is_active and not snapshot.working:
             return
         with suppress(TimeoutError):
-            results = bounded_gather(lambda saga: read_result(client, saga), snapshot.working)
+            results = bounded_gather(lambda saga: read_result(client, saga, LineResult), snapshot.working)
             await asyncio.wait_for(results, _SNAPSHOT_EVERY)
 
 
@@ -363,7 +358,7 @@ async def _watch_workflow(
             batch = await load_batch(client, batch_id, _written_since(version))
             if batch.state.is_interrupted or not batch.state.has_work:
                 return
-            yield batch, await handle.query(BatchWorkflow.waits, rpc_timeout=QUERY_TIMEOUT)
+            yield batch, await handle.query(WAITS, result_type=dict[str, BatchLineWait], rpc_timeout=QUERY_TIMEOUT)
             version = batch.version
 
         # Waiting for the result ends the pause early if the batch workflow ends.

@@ -4,22 +4,22 @@ A line is marked as running before its saga is started. So if the activity's res
 over, the next call finds a running line that the workflow does not follow, and returns it again.
 """
 
-from collections.abc import Iterable
 from datetime import timedelta
 from operator import not_
 
 from pydantic import Field
 from temporalio import activity
-from temporalio.client import Client
 
+from countermand.agents.batch.control import cancel_sagas
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.outcomes import LineOutcome
 from countermand.agents.batch.snapshot import ObservedLine, observe
 from countermand.agents.batch.state import BatchItem, BatchSettings, ItemChange
 from countermand.agents.batch.store import IS_RUNNING, load_batch, retried_on_conflict
-from countermand.agents.chat.turn_io import BatchLineWait, TurnInput
+from countermand.agents.chat.line_waits import BatchLineWait
+from countermand.agents.chat.turn_io import TurnInput
 from countermand.saga.audit.database import JobItemRow
-from countermand.saga.history.temporal_queries import bounded_gather, if_found
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.ids import REQUEST, STARTED_BY
 from countermand.saga.model.local_activities import attempt_timeout
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel, Principal
@@ -113,14 +113,6 @@ async def dispatch_lines(request: DispatchRequest) -> DispatchResponse:
         # Taking a line over costs more than starting it, so a run ends more lines than it passes on.
         lines_per_run=max(settings.lines_per_run, 2 * settings.concurrency),
         heartbeat_timeout=settings.heartbeat_timeout,
-    )
-
-
-async def cancel_sagas(client: Client, items: Iterable[BatchItem]) -> None:
-    """Ask the sagas of the cancelled lines among these to roll back."""
-    await bounded_gather(
-        lambda item: if_found(client.get_workflow_handle(item.saga).cancel(reason=item.cancel_reason)),
-        [item for item in items if item.cancel_reason],
     )
 
 

@@ -6,24 +6,36 @@ A tool declares how it moves money with ``money=``: as a hold, a capture or a re
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Self
+from datetime import datetime
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowFailureError
 
-from countermand.agents.chat.turn_io import TurnResult
-from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
+from countermand.agents.chat.turn_outcome import TurnOutcome, ending_of, turn_outcome_of
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.ledger.steps import amounts_by_step
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.policy import Money, in_major_units
-from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaState, StepReport
+from countermand.saga.model.reports import (
+    CauseKind,
+    CompensationStatus,
+    RollbackCause,
+    SagaReport,
+    SagaState,
+    StepReport,
+)
 from countermand.saga.model.tool_options import MoneyMove
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, FrozenModel
+from countermand.saga.model.types import CallOutcome, FrozenModel, StoredModel
 from countermand.saga.recovery.saga_reader import detail_of
+
+if TYPE_CHECKING:
+    from countermand.agents.chat.turn_io import TurnResult
+
+ResultT = TypeVar("ResultT", bound=StoredModel)
 
 _NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
 """A word with a digit, such as a request's id or a time."""
@@ -67,7 +79,22 @@ class LineOutcome(NamedTuple):
     money: MoneyMoved = MoneyMoved()
 
 
-def line_outcome_of(result: TurnResult | None, tools: Toolset) -> LineOutcome:
+class LineResult(StoredModel):
+    """What a batch counts of a line's ``TurnResult``. The messages are left out, as it takes LangChain to read them."""
+
+    saga: SagaReport
+    no_effect: bool = False
+    undeclared: bool = False
+    amounts: dict[int, dict[str, Money]] = Field(default={})
+    open_until: datetime | None = None
+
+    @property
+    def ending(self) -> TurnOutcome:
+        """How the line ended."""
+        return ending_of(self.saga.state, self.open_until, no_effect=self.no_effect, undeclared=self.undeclared)
+
+
+def line_outcome_of(result: "LineResult | TurnResult | None", tools: Toolset) -> LineOutcome:
     """How an attempt ended, from its saga's result. Without one, its workflow was terminated, and awaits a recovery."""
     if result is None:
         return LineOutcome(TurnOutcome.NEEDS_ATTENTION)
@@ -90,10 +117,10 @@ def recorded_outcome(record: ClosedSaga) -> TurnOutcome:
     return turn_outcome_of(record.state, no_effect=not any(step.in_effect for step in record.steps))
 
 
-async def read_result(client: Client, saga_id: str) -> TurnResult | None:
+async def read_result(client: Client, saga_id: str, result_type: type[ResultT]) -> ResultT | None:
     """Wait for the result of a line's saga; None if it was terminated, or if Temporal no longer has it."""
     try:
-        return await if_found(client.get_workflow_handle(saga_id, result_type=TurnResult).result())
+        return await if_found(client.get_workflow_handle(saga_id, result_type=result_type).result())
     except WorkflowFailureError:
         return None
 
@@ -105,6 +132,9 @@ def recorded_money(record: ClosedSaga, tools: Toolset) -> MoneyMoved:
 
 def money_moved(steps: Sequence[StepReport], amounts: Mapping[int, Mapping[str, Money]], tools: Toolset) -> MoneyMoved:
     """Add up the money of a saga's steps, given their ``amounts_by_step``."""
+    if not amounts:
+        # A command that only reads would import the application to look up a tool.
+        return MoneyMoved()
     moves: dict[MoneyMove, list[tuple[StepReport, Money | None]]] = {"hold": [], "capture": [], "refund": []}
     for step in steps:
         tool = tools.find(step.tool)

@@ -12,24 +12,18 @@ from typing import NamedTuple
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution
 
+from countermand.agents.batch.failures import FailureGroup, current_report, failed_tool, group_failures
 from countermand.agents.batch.lines import InvalidBatchLine
-from countermand.agents.batch.outcomes import (
-    Amounts,
-    read_result,
-    reason_of,
-)
+from countermand.agents.batch.outcomes import Amounts, read_result
 from countermand.agents.batch.snapshot import read_snapshot
 from countermand.agents.batch.state import INVALID, BatchItem, EndedAttempt
 from countermand.agents.batch.store import HAS_STARTED
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.audit.database import JobItemRow
-from countermand.saga.history.runs import read_closed
 from countermand.saga.history.temporal_queries import bounded_gather, quoted
-from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, SagaReport
-from countermand.saga.model.types import CallOutcome, FrozenModel
-from countermand.saga.recovery.saga_reader import detail_of
-
-_FAILURES = {*TurnOutcome} - {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.UNDECLARED, TurnOutcome.REVOKED}
+from countermand.saga.model.reports import Residual, RollbackCause, SagaReport
+from countermand.saga.model.types import FrozenModel
 
 
 class BatchLineResult(FrozenModel):
@@ -66,15 +60,6 @@ class BatchReportLine(FrozenModel):
     taken: Amounts
     returned: Amounts
     residuals: tuple[Residual, ...]
-
-
-class FailureGroup(FrozenModel):
-    """Lines that failed at the same tool for the same reason, with the message of the first of them."""
-
-    tool: str
-    kind: CauseKind
-    lines: int
-    message: str
 
 
 class OutcomeTotals(FrozenModel):
@@ -147,35 +132,10 @@ def summarize(
         waiting=total - len(lines),
         states=totals_by_state,
         total=_outcome_totals(lines),
-        failures=_failures((line.tool, line.cause) for line in lines if line.cause and _is_failure(line.cause)),
+        failures=group_failures((line.tool, line.cause) for line in lines),
         began=min((execution.start_time for execution in executions), default=None),
         ended=max(close_times, default=None),
     )
-
-
-async def read_failures(client: Client, batch_id: str) -> tuple[FailureGroup, ...]:
-    """Why a batch's lines have failed, the most frequent reason first."""
-    batch = await read_snapshot(client, batch_id, JobItemRow.state.in_(_FAILURES))
-    failed = [item.ended_attempts[-1] for item in batch.items if item.state in _FAILURES]
-    sagas = await bounded_gather(lambda attempt: _read_attempt(client, attempt.saga, attempt.state), failed)
-    reports = [saga.report for saga in sagas]
-    return _failures((_failed_tool(each), each.cause) for each in reports if each.cause and _is_failure(each.cause))
-
-
-def _is_failure(cause: RollbackCause) -> bool:
-    return cause.kind is not CauseKind.REVOKED
-
-
-def _failures(failed: Iterable[tuple[str, RollbackCause]]) -> tuple[FailureGroup, ...]:
-    """Count causes by their tool, kind and reason; the most frequent come first."""
-    groups: dict[tuple[str, CauseKind, str], list[RollbackCause]] = {}
-    for tool, cause in failed:
-        groups.setdefault((tool, cause.kind, reason_of(cause)), []).append(cause)
-    failures = [
-        FailureGroup(tool=tool, kind=kind, lines=len(causes), message=causes[0].message)
-        for (tool, kind, _), causes in groups.items()
-    ]
-    return tuple(sorted(failures, key=lambda group: group.lines, reverse=True))
 
 
 async def read_line(client: Client, attempt: EndedAttempt) -> BatchLineResult:
@@ -217,7 +177,7 @@ async def report_line(client: Client, item: BatchItem, executions: Mapping[str, 
         text=line.text,
         said=last.answer,
         cause=last.report.cause,
-        tool=_failed_tool(last.report),
+        tool=failed_tool(last.report),
         seconds=_duration(executions.get(last.report.id)),
         taken=money.taken,
         returned=money.returned,
@@ -232,26 +192,7 @@ def _duration(execution: WorkflowExecution | None) -> float | None:
     return (execution.close_time - execution.start_time).total_seconds()
 
 
-def _failed_tool(report: SagaReport) -> str:
-    """The tool that ended a saga; if an agent gave up, the last tool that refused a call."""
-    if report.cause is None:
-        return ""
-    if report.cause.step_no is not None:
-        return next((step.tool for step in report.steps if step.no == report.cause.step_no), "")
-    refused = [step.tool for step in report.steps if step.outcome is CallOutcome.REFUSED]
-    return refused[-1] if refused else ""
-
-
 async def _read_attempt(client: Client, saga_id: str, outcome: TurnOutcome) -> _LineSaga:
     """Read the saga of an attempt whose current outcome is known."""
-    result = await read_result(client, saga_id)
-    answer = result.text if result else ""
-    if result is None or result.ending is not outcome:
-        record = await read_closed(client, saga_id)
-        if record is not None:
-            return _LineSaga(detail_of(record).as_report(), answer)
-    if result is not None:
-        return _LineSaga(result.saga, answer)
-
-    # The saga was terminated and is not recovered yet; or it had no step with an effect, and has expired.
-    return _LineSaga(SagaReport(id=saga_id, state=outcome.saga_state), answer)
+    result = await read_result(client, saga_id, TurnResult)
+    return _LineSaga(await current_report(client, saga_id, outcome, result), result.text if result else "")

@@ -15,6 +15,7 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from countermand.agents.batch.lines import parse_saga_id, saga_id
 from countermand.agents.batch.outcomes import (
     LineOutcome,
+    LineResult,
     line_outcome_of,
     read_result,
     recorded_money,
@@ -22,7 +23,7 @@ from countermand.agents.batch.outcomes import (
 )
 from countermand.agents.batch.state import BatchItem, BatchState, BatchStatus
 from countermand.agents.batch.store import MAY_BE_OUTDATED, StoredBatch, load_batch
-from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnResult
+from countermand.agents.chat.line_waits import LINE_WAITS, BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.history.restore_markers import termination_reason
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
@@ -106,7 +107,7 @@ async def observe(client: Client, item: BatchItem) -> ObservedLine:
         if saga.close_time is None:
             wait = await saga.memo_value(LINE_WAITS, None, type_hint=BatchLineWait)
             return ObservedLine(item, is_open=True, wait=wait)
-        item = item.ended(line_outcome_of(await read_result(client, item.saga), tools_of(client)))
+        item = item.ended(line_outcome_of(await read_result(client, item.saga, LineResult), tools_of(client)))
     return ObservedLine(await _with_record(client, item, item.attempt))
 
 
@@ -127,8 +128,8 @@ async def with_undeclared_calls(client: Client, item: BatchItem) -> BatchItem:
     """
     if item.state not in {TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
         return item
-    match await read_result(client, item.saga), await read_closed(client, item.saga):
-        case (TurnResult(undeclared=True), _) | (_, ClosedSaga(cause=RollbackCause(undeclared=[_, *_]))):
+    match await read_result(client, item.saga, LineResult), await read_closed(client, item.saga):
+        case (LineResult(undeclared=True), _) | (_, ClosedSaga(cause=RollbackCause(undeclared=[_, *_]))):
             return item.model_copy(update={"has_called_undeclared": True})
         case _:
             return item

@@ -14,25 +14,17 @@ from typing import NamedTuple, Self
 
 from pydantic import Field
 
+from countermand.agents.batch.limits import LINES_PER_RUN, MAX_CONCURRENCY, MAX_WAITING
 from countermand.agents.batch.lines import BatchLine, saga_id
 from countermand.agents.batch.outcomes import Amounts, LineOutcome, MoneyMoved
 from countermand.agents.batch.templates import Wording, distinct
+from countermand.agents.chat.line_waits import BatchLineWait
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.turn_io import BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal, SagaOptions
 from countermand.saga.records.jobs import QUEUED, RUNNING
-
-LINES_PER_RUN = 500
-"""Continue as new long before the limits of a run (51,200 events, 50 MB); a line adds some 20 KB of history."""
-
-MAX_CONCURRENCY = 500
-"""Sagas at once; the server allows a workflow 2,000 pending children."""
-
-MAX_WAITING = 1_000
-"""The most lines that may wait, as for an approval, without counting against the concurrency."""
 
 FAILED = frozenset({TurnOutcome.COMPENSATED, TurnOutcome.NO_EFFECT})
 """The outcomes of the lines that ``--retry-failed`` runs again."""

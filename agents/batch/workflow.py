@@ -14,17 +14,17 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
+from countermand.agents.batch.control import WAITS, WAKE
 from countermand.agents.batch.dispatch import DISPATCH, DispatchedLine, DispatchRequest, DispatchResponse
 from countermand.agents.batch.outcomes import LineOutcome, line_outcome_of
 from countermand.agents.batch.store import BatchNotFound
-from countermand.agents.chat.turn_io import LINE_WAITS, THE_MODEL, BatchLineWait, TurnResult, result_of_turn
+from countermand.agents.chat.line_waits import LINE_WAITS, THE_MODEL, BatchLineWait
+from countermand.agents.chat.turn_io import TurnResult, result_of_turn
 from countermand.agents.chat.workflows.graph_turn import start_saga
 from countermand.saga.model.ids import BATCH_TYPE
 from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.workflow_helpers import wait_until
-
-WAKE = "countermand.wake"
 
 _LONGEST_LINE = timedelta(days=365)
 
@@ -85,7 +85,7 @@ class BatchWorkflow:
         self._quota_error = wait.quota_error if wait else ""
         self._has_news = True
 
-    @workflow.query(name="countermand.waits")
+    @workflow.query(name=WAITS)
     def waits(self) -> dict[str, BatchLineWait]:
         """What running lines wait for, by their sagas."""
         return {saga: wait for saga in self._followed if (wait := self._waits[saga])}

@@ -1,39 +1,28 @@
 """A turn's start input and result, and the notice of its rollback."""
 
-import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
 from operator import not_
 from typing import Annotated
 
 from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
 from pydantic import Field
-from temporalio import activity, workflow
+from temporalio import activity
 from temporalio.client import WorkflowFailureError
-from temporalio.exceptions import FailureError
 
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
+from countermand.agents.chat.turn_outcome import TurnOutcome, ending_of
 from countermand.agents.messages import Message, NoticeKind, as_notice
 from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
 from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.exception_formatting import as_time
 from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import (
-    ApprovalRequest,
-    SagaReport,
-    SagaState,
-    undid_nothing,
-)
-from countermand.saga.model.sizes import truncated
+from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import FrozenModel, JsonObject, Principal, SagaOptions, StoredModel
 from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.policy.calls import PolicyVerdict
@@ -41,9 +30,6 @@ from countermand.saga.policy.limits import SessionPolicyState
 
 TOOL_MISSING = "ToolMissing"
 """The type of the error for a graph that uses a tool which the worker does not serve."""
-
-LINE_WAITS = "countermand.line_waits"
-"""The signal by which a batch line tells the batch workflow what it waits for; also that wait's key in its memo."""
 
 WRITE_NOTICE = "write_notice"
 
@@ -158,9 +144,7 @@ class TurnResult(StoredModel):
     @property
     def ending(self) -> TurnOutcome:
         """How the turn ended."""
-        if self.no_effect and self.undeclared:
-            return TurnOutcome.UNDECLARED
-        return TurnOutcome.OPEN if self.open_until else turn_outcome_of(self.saga.state, no_effect=self.no_effect)
+        return ending_of(self.saga.state, self.open_until, no_effect=self.no_effect, undeclared=self.undeclared)
 
     @property
     def text(self) -> str:
@@ -226,58 +210,3 @@ async def notice_for(turn: TurnInput, report: SagaReport) -> AIMessage:
     """From a workflow, get the notice of a turn's rollback. The application's code may write it, in an activity."""
     request = NoticeRequest(report=report, principal=turn.principal, thread_id=turn.session or "")
     return AIMessage(await uninterrupted(run_local_activity(WRITE_NOTICE, turn.graph.name, request, result_type=str)))
-
-
-# A line signals the batch workflow while it waits, so that another line can use its concurrency slot.
-
-
-THE_MODEL = "the model"
-"""A line that waits for this keeps its slot, because the next line would only wait too."""
-
-
-class BatchLineWait(FrozenModel):
-    """What a batch line waits for, such as an approval, a provider or its model, and until when."""
-
-    message: str
-    deadline: datetime
-    is_approval: bool = Field(default=False, exclude_if=not_)
-    quota_error: str = Field(default="", exclude_if=not_, description="If the model's quota seems to be used up.")
-
-
-def wait_of(saga: SagaExecutor, approvals: Sequence[ApprovalRequest]) -> BatchLineWait | None:
-    """The first approval or pending step that a saga waits for; None if there is none."""
-    if saga.stopping:
-        return None
-    if approvals:
-        return BatchLineWait(
-            message=f"an approval of {approvals[0].tool}", deadline=approvals[0].expires, is_approval=True
-        )
-    if not saga.pending:
-        return None
-    step = saga.pending[0]
-    message = f"the provider of {step.tool}" if step.is_recovery or not step.message else step.message
-    return BatchLineWait(message=truncated(message, 200), deadline=step.deadline)
-
-
-def report_waits(current_wait: Callable[[], BatchLineWait | None]) -> None:
-    """Start a task that reports each change of a saga's wait to the batch that started it, if there is one."""
-    parent = workflow.info().parent
-    if parent is not None:
-        asyncio.create_task(_report_waits(parent.workflow_id, current_wait))  # noqa: RUF006 - a workflow keeps its tasks
-
-
-async def _report_waits(batch_id: str, current_wait: Callable[[], BatchLineWait | None]) -> None:
-    reported: BatchLineWait | None = None
-
-    def has_changed() -> bool:
-        return current_wait() != reported
-
-    while True:
-        await workflow.wait_condition(has_changed)
-        reported = current_wait()
-        # A client reads the memo without a worker, and while no batch workflow runs.
-        workflow.upsert_memo({LINE_WAITS: reported})
-        # The batch's workflow may have been terminated.
-        with suppress(FailureError):
-            batch = workflow.get_external_workflow_handle(batch_id)
-            await batch.signal(LINE_WAITS, args=[workflow.info().workflow_id, reported])

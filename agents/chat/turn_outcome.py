@@ -1,5 +1,6 @@
 """How a turn ended: the final state of its saga, and whether a committed one had any effect."""
 
+from datetime import datetime
 from enum import StrEnum
 
 from countermand.saga.model.reports import SagaState
@@ -56,3 +57,10 @@ def turn_outcome_of(state: SagaState, *, no_effect: bool) -> TurnOutcome:
     if state is SagaState.COMMITTED and no_effect:
         return TurnOutcome.NO_EFFECT
     return TurnOutcome(state)
+
+
+def ending_of(state: SagaState, open_until: datetime | None, *, no_effect: bool, undeclared: bool) -> TurnOutcome:
+    """The outcome of a turn, from the fields of its result."""
+    if no_effect and undeclared:
+        return TurnOutcome.UNDECLARED
+    return TurnOutcome.OPEN if open_until else turn_outcome_of(state, no_effect=no_effect)

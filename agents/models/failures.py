@@ -2,7 +2,6 @@
 
 from http import HTTPStatus
 
-from langchain_core.exceptions import ContextOverflowError
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.model.errors import CountermandError
@@ -34,6 +33,8 @@ def is_temporary(error: BaseException) -> bool:
 
 def is_overflow(error: Exception) -> bool:
     """Whether a request was too long for its model."""
+    from langchain_core.exceptions import ContextOverflowError  # noqa: PLC0415 - commands that only read lack LangChain
+
     if isinstance(error, ContextOverflowError) or _status(error) == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         return True
     # LangChain looks for OpenAI's code only in the error's text.

@@ -9,8 +9,9 @@ from temporalio.client import Client
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.batch_file import BatchFile, read_batch
+from countermand.agents.batch.failures import read_failures
 from countermand.agents.batch.lines import BatchInvalid, BatchLine
-from countermand.agents.batch.report import BatchLineResult, read_failures, read_line
+from countermand.agents.batch.report import BatchLineResult, read_line
 from countermand.agents.batch.sheets import MAX_FILE_BYTES
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.store import ALL

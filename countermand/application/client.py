@@ -48,6 +48,7 @@ from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.access import UNSET_SCOPE, Scope, UnsetScope, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.tool_spec import DeclaredTool
@@ -547,7 +548,7 @@ class Countermand:
             stop_after=None if stop_after_failures is None else FailureThreshold(lines=stop_after_failures),
         )
         retry = outcomes_to_retry(failed=retry_failed, revoked=retry_revoked)
-        queue = batches.queue_of_batches(self.task_queue)
+        queue = queue_of_batches(self.task_queue)
         with unreachable_means(f"The batch may go on: to follow it, repeat this call with idempotency_key={key!r}"):
             batch_id = await batches.batch_of_request(
                 client, key, checked, application=self.task_queue, graph=graph.name, principal=principal

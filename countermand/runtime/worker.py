@@ -21,11 +21,10 @@ from temporalio.worker import (
     WorkerDeploymentConfig,
 )
 
-from countermand.agents.batch.client import queue_of_batches
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
-from countermand.saga.model.ids import UNVERSIONED
+from countermand.saga.model.ids import UNVERSIONED, queue_of_batches
 from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues

@@ -200,6 +200,11 @@ def saga_id_of(workflow_id: str) -> str:
     return workflow_id.partition("/")[2] if workflow_id.startswith(SEGMENTS_OF_0_6) else workflow_id
 
 
+def queue_of_batches(task_queue: str) -> str:
+    """The task queue for batch workflows, which a worker serves in addition to its own, with separate slots."""
+    return f"{task_queue}{BATCH_QUEUE}"
+
+
 def application_of(task_queue: str) -> str:
     """The name of the application that serves a task queue; the queue's own name if it is no application's."""
     queue = task_queue.removesuffix(BATCH_QUEUE)

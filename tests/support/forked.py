@@ -24,7 +24,7 @@ _FORKS.set_forkserver_preload(
         "countermand.application.client",
         *(
             f"countermand.cli.{name}"
-            for name in ("main", "commands.chat.command", "commands.batch.command", "commands.worker")
+            for name in ("main", "commands.chat.command", "commands.batch.running", "commands.worker")
         ),
     ]
 )

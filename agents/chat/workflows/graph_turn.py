@@ -28,16 +28,8 @@ from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError
 from typing_extensions import override
 
-from countermand.agents.chat.turn_io import (
-    THE_MODEL,
-    BatchLineWait,
-    TurnInput,
-    TurnResult,
-    notice_for,
-    report_waits,
-    wait_of,
-    without_answer,
-)
+from countermand.agents.chat.line_waits import THE_MODEL, BatchLineWait, report_waits, wait_of
+from countermand.agents.chat.turn_io import TurnInput, TurnResult, notice_for, without_answer
 from countermand.agents.chat.workflows.run_io import (
     INTERRUPT,
     LONGEST_RUN,

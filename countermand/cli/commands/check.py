@@ -17,7 +17,8 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.application.client import Countermand
-from countermand.cli.options.graphs import Configurable, choose_application, default_graph, parse_assignments
+from countermand.cli.options.graphs import choose_application, default_graph, parse_assignments
+from countermand.cli.options.parameters import Configurable
 from countermand.cli.options.sagas import checked_account, imported_function, local_user
 from countermand.cli.terminal.console import (
     ERROR,

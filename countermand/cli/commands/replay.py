@@ -12,7 +12,8 @@ from pydantic import JsonValue
 
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.application.client import Countermand
-from countermand.cli.options.graphs import GraphChoice, application_of_settings, choose_application, default_graph
+from countermand.cli.options.graphs import application_of_settings, choose_application, default_graph
+from countermand.cli.options.parameters import GraphChoice
 from countermand.cli.options.sagas import check_output_folder, imported_function, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,

@@ -23,7 +23,8 @@ from pydantic import JsonValue, ValidationError
 from rich.console import Console
 from temporalio.client import Client
 
-from countermand.cli.options.graphs import GraphChoice, graph_option, serve_local_undos
+from countermand.cli.options.graphs import graph_option, serve_local_undos
+from countermand.cli.options.parameters import GraphChoice
 from countermand.cli.options.sagas import (
     NEEDS_WORKER,
     By,

@@ -10,14 +10,15 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.application.lists import Page, as_listed, find_sagas
-from countermand.cli.commands.chat.display import how_to_grant
 from countermand.cli.commands.revoke import FilterOptions, revoke
-from countermand.cli.options.graphs import GraphChoice, serve_local_undos
+from countermand.cli.options.graphs import serve_local_undos
+from countermand.cli.options.parameters import GraphChoice
 from countermand.cli.options.sagas import (
     NEEDS_WORKER,
     By,
     Limit,
     SagaId,
+    how_to_grant,
     own_queues,
     reading_client,
     temporal_client,
@@ -41,7 +42,7 @@ from countermand.runtime.client import load_approver, options_of
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
-from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.exception_formatting import as_one_line, counted
@@ -419,6 +420,8 @@ def _result_in_full(result: JsonObject | None) -> str:
 
 def _row(step: RecordedStep, tools: Toolset, described: Toolset) -> list[str]:
     """Return a step's cells in the table of ``saga show``."""
+    # Looking up a tool imports the application, which only a step with money is worth.
+    amount = amount_of(step, tools) if amounts_by_step([step]) else None
     return [
         str(step.no),
         step.tool,
@@ -427,7 +430,7 @@ def _row(step: RecordedStep, tools: Toolset, described: Toolset) -> list[str]:
         _shown_outcome(step),
         f"{step.compensation}, verified" if step.verified else step.compensation,
         f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else "",
-        str(amount_of(step, tools) or ""),
+        str(amount or ""),
     ]
 
 

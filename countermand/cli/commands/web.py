@@ -16,8 +16,9 @@ from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
-from countermand.cli.options.graphs import Configurable, GraphChoice, load_selected_graph
+from countermand.cli.options.graphs import load_selected_graph
 from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
+from countermand.cli.options.parameters import Configurable, GraphChoice
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.terminal.streams import log_to_stderr

@@ -8,21 +8,17 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.engine import WorkerOptions
-from countermand.cli.options.graphs import (
-    ApplicationChoice,
-    choose_application,
-    default_graph,
-    load_default_application,
-)
+from countermand.cli.options.graphs import choose_application, default_graph, load_default_application
+from countermand.cli.options.parameters import ApplicationChoice
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime

@@ -17,9 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
-
-from cyclopts import Parameter
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.chat.served_graph import ServedGraph
@@ -37,26 +35,6 @@ from countermand.tools.loading import APP_VARIABLE, load_demo, load_tools
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_state import ChatGraph
     from countermand.application.client import Countermand
-
-ApplicationChoice = Annotated[
-    str | None,
-    Parameter(
-        help="A graph (app:agent, or its name in langgraph.json) or a Countermand (app:sagas). "
-        "Default: COUNTERMAND_APP, or else the graph in langgraph.json."
-    ),
-]
-GraphChoice = Annotated[
-    str | None, Parameter(name="--graph", help="Your LangGraph graph: app:agent, or its name in langgraph.json.")
-]
-
-
-Configurable = Annotated[
-    tuple[str, ...],
-    Parameter(
-        help="Set a key of the graph's config['configurable'], as in 'passenger_id={user}'; can be repeated.",
-        negative="",
-    ),
-]
 
 _PROJECT = "langgraph.json"
 

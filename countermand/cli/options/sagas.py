@@ -4,13 +4,13 @@ import getpass
 import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from cyclopts import Parameter, validators
 from temporalio.client import Client
 
-from countermand.agents.batch.client import queue_of_batches
 from countermand.cli.options.graphs import configured_application
 from countermand.cli.terminal.console import (
     USAGE,
@@ -22,6 +22,8 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import find_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, ServersAlreadyRunning
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.ids import queue_of_batches
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.saga.model.user_accounts import checked_account_id, stored_name
@@ -60,7 +62,9 @@ class InspectionClient(NamedTuple):
 async def reading_client() -> AsyncGenerator[InspectionClient]:
     """Like ``temporal_client``, but starts only Temporal if no embedded servers run. So no saga or batch continues."""
     settings = Settings()
-    tools = configured_tools(settings)
+    # Importing an application takes seconds, and most reading needs none of its tools.
+    load_once = cache(partial(configured_tools, settings))
+    tools = Toolset(recorded=lambda name: load_once().find(name))
     async with AsyncExitStack() as stack:
         alone = await _temporal_unless_running(settings, stack) if settings.embedded else None
         endpoints = alone or await stack.enter_async_context(use_servers(settings, notify=print_progress))
@@ -110,6 +114,11 @@ def checked_account(option: str, value: str) -> str:
 def who_decides(by: str | None) -> str:
     """The stored name for ``--by``, or else that of the user who runs the command."""
     return stored_name(checked_account("--by", by or getpass.getuser()))
+
+
+def how_to_grant(request: ApprovalRequest) -> str:
+    """The command that grants the approval from another terminal."""
+    return f"countermand approvals grant {request.id}"
 
 
 def check_output_folder(path: Path, option: str = "--output") -> None:

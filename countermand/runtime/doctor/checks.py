@@ -10,12 +10,12 @@ from datetime import timedelta
 from difflib import get_close_matches
 from enum import StrEnum
 
-from countermand.agents.batch.client import queue_of_batches
 from countermand.runtime.doctor.facts import VARIABLES, InstallationFacts, TemporalFacts
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
 from countermand.runtime.worker_versioning import TaskQueueBuilds
 from countermand.saga.model.errors import DECLARE_RESTORE
 from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.storage.envelope import NO_KEY

@@ -22,7 +22,6 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import ServedGraph, queue_of_runs
 from countermand.cache.connection import REDIS_ERRORS, make_client
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
@@ -39,6 +38,7 @@ from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.temporal_queries import count_workers, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable, WrongDatabase
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel

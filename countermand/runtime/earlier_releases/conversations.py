@@ -14,6 +14,7 @@ from countermand.agents.chat.session_state import (
     turn_id_of,
 )
 from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.chat_session import start_session
 from countermand.cache.values import ContextRef
 from countermand.runtime.earlier_releases.histories import Run, read_run
@@ -64,7 +65,7 @@ async def _import_turn(client: Client, session: WorkflowExecution, owner: Princi
         sent = SendMessageRequest.model_validate({"text": began["text"], "confirmed": began["confirmed"]})
         text = sent.text
         content = sent.content
-        result = await read_result(client, saga_id)
+        result = await read_result(client, saga_id, TurnResult)
 
     turn = StoredTurn(
         message=MessageRef(id=f"message/{saga_id}", turn_id=turn_id, content=content, sender=owner),

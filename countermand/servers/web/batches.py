@@ -9,9 +9,9 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.report import read_failures
+from countermand.agents.batch.failures import read_failures
 from countermand.agents.batch.state import BatchStatus
-from countermand.application.lists import find_batches
+from countermand.application.batch_list import find_batches
 from countermand.saga.model.access import Scope
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.policy import in_major_units

@@ -23,6 +23,7 @@ from countermand.agents.batch.store import BatchNotFound, load_batch
 from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.saga.model.access import Ownership
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records.jobs import ownership_of_batch
 from countermand.servers.access.users import MESSAGE_COST, Permission
@@ -79,7 +80,7 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue | Respon
     settings = BatchSettings(
         model=chat.model, graph=chat.graph, principal=call.user.principal, options=chat.options, title=upload.name
     )
-    queue = batches.queue_of_batches(chat.task_queue)
+    queue = queue_of_batches(chat.task_queue)
     try:
         started = await start_file(chat.client, batch_id, file, settings, task_queue=queue, again=upload.again)
     except DuplicateLines as duplicates:

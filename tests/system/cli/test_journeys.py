@@ -14,7 +14,6 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Settings
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.report import BatchReport
 from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.chat.serving.graph_host import HostedGraph
@@ -27,6 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
+from countermand.saga.model.ids import queue_of_batches
 from countermand.testing.servers import until
 from order_desk.agents import desk
 from order_desk.testing import WorldUnderTest

@@ -15,7 +15,8 @@ from rich.console import ConsoleDimensions
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.batch.report import BatchReport, BatchReportLine, FailureGroup, OutcomeTotals
+from countermand.agents.batch.failures import FailureGroup
+from countermand.agents.batch.report import BatchReport, BatchReportLine, OutcomeTotals
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import as_html
 from countermand.cli.commands.chat.display import show_answer

@@ -8,9 +8,9 @@ import yaml
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand import Countermand
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.cli.main import app
+from countermand.saga.model.ids import queue_of_batches
 from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"

@@ -9,7 +9,8 @@ import sys
 from dataclasses import dataclass
 from typing import Self
 
-from countermand.cli.options.graphs import GraphChoice, SelectedGraph, load_selected_graph
+from countermand.cli.options.graphs import SelectedGraph, load_selected_graph
+from countermand.cli.options.parameters import GraphChoice
 from countermand.cli.terminal.console import USAGE, CommandError, stderr
 from countermand.cli.terminal.interruption import at_exit
 

@@ -21,7 +21,8 @@ from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
-from countermand.cli.options.graphs import Configurable, GraphChoice, SelectedGraph, load_selected_graph
+from countermand.cli.options.graphs import SelectedGraph, load_selected_graph
+from countermand.cli.options.parameters import Configurable, GraphChoice
 from countermand.cli.options.sagas import checked_account, local_user
 from countermand.cli.terminal.console import (
     USAGE,

@@ -215,11 +215,6 @@ def _field_lines(label: str, value: JsonValue) -> list[str]:
     return [one_line(f"{label}:"), *(f"  {part}" for part in parts)]
 
 
-def how_to_grant(request: ApprovalRequest) -> str:
-    """The command that grants the approval from another terminal."""
-    return f"countermand approvals grant {request.id}"
-
-
 # ``/undo``: the revocation of one order, for its customer. ``saga revoke`` shows operators the calls and their values.
 
 

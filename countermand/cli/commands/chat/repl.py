@@ -39,13 +39,12 @@ from countermand.cli.commands.chat.display import (
     LiveStepDisplay,
     ask,
     describe,
-    how_to_grant,
     show_answer,
     show_undo_preview,
     show_undo_result,
 )
 from countermand.cli.commands.revoke import run_job
-from countermand.cli.options.sagas import local_user
+from countermand.cli.options.sagas import how_to_grant, local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,

@@ -20,6 +20,7 @@ from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.application.engine import WorkerOptions
 from countermand.operations import NotRevocable
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.settings import Settings
 
@@ -120,7 +121,7 @@ class Shop:
 
     @property
     def _queue(self) -> str:
-        return batches.queue_of_batches(self.sagas.task_queue)
+        return queue_of_batches(self.sagas.task_queue)
 
     async def start(
         self, texts: dict[str, str], *, retry: Collection[TurnOutcome] = (), limit: int | None = None

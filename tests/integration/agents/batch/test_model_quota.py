@@ -11,6 +11,7 @@ from typing_extensions import override
 from countermand import Countermand
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.state import BatchSettings
+from countermand.saga.model.ids import queue_of_batches
 from countermand.testing import OfflineModel
 from tests.integration.agents.batch.shop import lines_of
 
@@ -38,7 +39,7 @@ async def run(sagas: Countermand, refusals: list[TooManyRequests]) -> tuple[str,
     batch, client = uuid.uuid4().hex, await sagas.client()
     graph = await asyncio.to_thread(sagas.serve, create_agent(Provider(), []), name=batch)
     lines = lines_of({name: name for name in "abcdef"})
-    queue = batches.queue_of_batches(sagas.task_queue)
+    queue = queue_of_batches(sagas.task_queue)
     await batches.start(client, batch, lines, BatchSettings(graph=graph, concurrency=2), task_queue=queue)
     updates = [status async for status, _ in batches.watch(client, batch)]
     await batches.cancel(client, batch, "the test has ended")

@@ -19,6 +19,7 @@ from countermand.agents.batch.launch import start_file
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
@@ -42,7 +43,7 @@ async def run_file(shop: Shop, content: str, wording: Wording, *, stores_wording
     client = await shop.client()
     shop.batch = uuid.uuid4().hex
     file = read_batch(content.encode(), wording, name="a.csv")
-    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    queue = queue_of_batches(shop.sagas.task_queue)
     if stores_wording:
         await start_file(client, shop.batch, file, BatchSettings(graph=shop.graph), task_queue=queue)
     else:
@@ -135,7 +136,7 @@ class Payroll:
 
     async def run(self, text: str) -> None:
         client = await self.sagas.client()
-        queue = batches.queue_of_batches(self.sagas.task_queue)
+        queue = queue_of_batches(self.sagas.task_queue)
         retry = {*FAILED, TurnOutcome.REVOKED}
         await batches.start(client, self.batch, lines_of({"a": text}), self.settings, task_queue=queue, retry=retry)
         await batches.resume(client, self.batch, retry=retry)

@@ -15,11 +15,13 @@ from langgraph.runtime import Runtime
 from countermand import Countermand, CountermandError, Policy
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import LinesAlreadyExecuted
+from countermand.agents.batch.failures import read_failures
 from countermand.agents.batch.lines import BatchLine, default_id
-from countermand.agents.batch.report import read_failures, read_report
+from countermand.agents.batch.report import read_report
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.errors import IdempotencyError
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.policy.approvals import (
     NotApprovable,
     decide_approval,
@@ -64,7 +66,7 @@ async def test_a_revoked_line_runs_again_only_if_it_is_corrected_or_asked_for(sh
 
 async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop) -> None:
     line = BatchLine(number=1, id="a", text="ok a", user="ada")
-    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    queue = queue_of_batches(shop.sagas.task_queue)
     await batches.start(await shop.client(), shop.batch, [line], BatchSettings(graph=shop.graph), task_queue=queue)
     await shop.start_worker()
     await shop.watch()

@@ -9,6 +9,7 @@ from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import LINES_PER_RUN, BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.model.ids import queue_of_batches
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, open_shop
 from tests.support.own_graphs import simulated_settings
@@ -30,7 +31,7 @@ async def _start(shop: Shop, texts: list[str], lines_per_run: int = LINES_PER_RU
         for number, text in enumerate(texts, start=1)
     ]
     settings = BatchSettings(graph=shop.graph, concurrency=2, lines_per_run=lines_per_run)
-    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    queue = queue_of_batches(shop.sagas.task_queue)
     await batches.start(await shop.client(), shop.batch, lines, settings, task_queue=queue)
     await shop.start_worker()
 

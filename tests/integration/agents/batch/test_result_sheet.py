@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from openpyxl import load_workbook
 
-from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.batch_file import read_batch
 from countermand.agents.batch.launch import start_file
@@ -16,6 +15,7 @@ from countermand.agents.batch.report import read_report
 from countermand.agents.batch.result_sheet import Rows, as_csv, as_xlsx, read_result_sheet
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.templates import LineTemplates, Wording
+from countermand.saga.model.ids import queue_of_batches
 from tests.integration.agents.batch.shop import Shop, open_shop
 from tests.support.own_graphs import simulated_settings
 
@@ -33,7 +33,7 @@ async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
 async def run(shop: Shop, content: bytes, batch: str = "") -> Rows:
     client = await shop.client()
     file = read_batch(content, WORDING, name="orders")
-    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    queue = queue_of_batches(shop.sagas.task_queue)
     await start_file(client, batch or shop.batch, file, BatchSettings(graph=shop.graph), task_queue=queue)
     await shop.watch()
     return await read_result_sheet(client, shop.batch)

@@ -26,6 +26,7 @@ from countermand.runtime.key_rotation import rekey
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import AuditError
+from countermand.saga.model.ids import queue_of_batches
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, lines_of, open_shop
@@ -67,7 +68,7 @@ def execute(shop: Shop, script: str) -> None:
 async def store(shop: Shop, lines: list[BatchLine], batch: str | None = None, *, again: bool = False) -> bool:
     """Start a batch, but no worker for it."""
     settings = BatchSettings(graph=shop.graph, concurrency=2, refuse_duplicates=True)
-    queue = batches.queue_of_batches(shop.sagas.task_queue)
+    queue = queue_of_batches(shop.sagas.task_queue)
     client = await shop.client()
     return await batches.start(client, batch or shop.batch, lines, settings, task_queue=queue, again=again)
 

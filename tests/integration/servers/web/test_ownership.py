@@ -39,7 +39,7 @@ from countermand.saga import SagaNotFound
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.history.load import all_steps, read_report
 from countermand.saga.model.access import Scope
-from countermand.saga.model.ids import JOB
+from countermand.saga.model.ids import JOB, queue_of_batches
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
@@ -166,7 +166,7 @@ async def start_line(agency: Agency, text: str, name: str = "", *, user: str = A
     batch = name or uuid.uuid4().hex
     lines = [BatchLine(number=1, id="fee", text=text, user=user)]
     settings = BatchSettings(graph=agency.site.template.graph, principal=OWNER.user.principal)
-    queue = batches.queue_of_batches(agency.sagas.task_queue)
+    queue = queue_of_batches(agency.sagas.task_queue)
     await batches.start(agency.site.client, batch, lines, settings, task_queue=queue)
     return f"{batch}/fee"
 

@@ -13,11 +13,11 @@ from playwright.async_api import Locator, Page, Route, expect
 
 from countermand import Countermand, Principal
 from countermand.agents.batch.batch_file import read_batch
-from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.launch import start_file
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.templates import Wording
 from countermand.saga.audit.keys import KEYRING_FILE
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.settings import Settings
 from countermand.testing import until

@@ -1,0 +1,412 @@
+"""What ``countermand batch run``, ``resume`` and ``cancel`` do: change a batch, serve its graph, and watch it."""
+
+import asyncio
+import re
+import sys
+import threading
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from rich.text import Text
+from temporalio.client import Client
+from temporalio.service import RPCError
+
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, LinesAlreadyExecuted
+from countermand.agents.batch.batch_file import BatchFile, read_batch
+from countermand.agents.batch.failures import read_failures
+from countermand.agents.batch.launch import STANDARD_INPUT, default_batch_id, start_file
+from countermand.agents.batch.limits import MAX_CONCURRENCY
+from countermand.agents.batch.lines import BatchInvalid, InvalidBatchLine
+from countermand.agents.batch.report import read_line
+from countermand.agents.batch.sheets import MAX_FILE_BYTES
+from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
+from countermand.agents.batch.state import BatchSettings, EndedAttempt, FailureThreshold, outcomes_to_retry
+from countermand.agents.batch.store import load_batch
+from countermand.agents.batch.templates import LineTemplates, Wording
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.options import FileOptions, LineOptions, RunOptions
+from countermand.cli.commands.batch.progress import (
+    MAX_REASONS,
+    BatchProgressDisplay,
+    exit_code_of_batch,
+    failure_lines,
+    next_steps,
+    resume_command,
+    rollbacks_in,
+)
+from countermand.cli.commands.batch.workers import ExtraWorkers
+from countermand.cli.options.graphs import (
+    SelectedGraph,
+    default_graph,
+    graph_option,
+    load_selected_graph,
+    parse_assignments,
+)
+from countermand.cli.options.sagas import checked_id, local_user, temporal_client
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    OPEN,
+    USAGE,
+    CommandError,
+    confirm,
+    one_line,
+    print_json,
+    stderr,
+    stdout,
+    worst,
+)
+from countermand.cli.terminal.interruption import exit_requested
+from countermand.runtime.client import options_of
+from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.model.errors import AuditError, CountermandError
+from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.ids import queue_of_batches
+from countermand.saga.model.types import Principal
+
+_SHOWN_REQUESTS = 3
+
+_SLOW_AFTER = 3.0
+"""Seconds after which work is announced where no spinner can be shown."""
+
+
+async def run_file(
+    file: str,
+    *,
+    batch: str | None,
+    options: RunOptions,
+    each_line: LineOptions,
+    of_file: FileOptions,
+    graph: str | None,
+    json_output: bool,
+) -> int:
+    """Check a file, store its lines, and watch them run. Returns the exit code."""
+    given_settings = _settings_in(options)
+    wording = _wording_of(each_line)
+    selected = load_selected_graph(graph)
+    chosen = selected.choose_model(of_file.model)
+    workers = ExtraWorkers.checked(selected, graph, options.workers)
+
+    with _showing_progress(f"checking {file}"):
+        read = _read(file, of_file.encoding, wording, selected)
+    if of_file.dry_run or not json_output:
+        _show_first_requests(read, as_json=json_output)
+    _report_invalid(file, read.bad, as_json=json_output)
+    if read.bad and (of_file.strict or of_file.dry_run or not read.valid):
+        raise _nothing_done(file, read.bad)
+    if of_file.dry_run:
+        return COMMITTED
+
+    name = checked_id("--batch", batch or read.result_of or default_batch_id(read))
+    batches.check_batch_id(name)
+    owner = Principal(user=local_user())
+    queue = queue_of_batches(selected.task_queue)
+
+    async with temporal_client(selected.settings, selected.tools) as client:
+        settings = BatchSettings(
+            model=chosen,
+            graph=selected.graph,
+            graph_option=graph_option(graph),
+            principal=owner,
+            options=options_of(selected.settings),
+        ).model_copy(update=given_settings)
+        watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
+        start = partial(start_file, client, name, read, settings, task_queue=queue, retry=_outcomes_to_retry(options))
+        storing = f"storing {len(read.lines):,} lines"
+        async with watch.pausing_if_interrupted(settings):
+            try:
+                # An edited, renamed or reworded file gets another batch id, so its lines would take effect again.
+                with _showing_progress(storing):
+                    await start(again=of_file.again)
+            except DuplicateLines as duplicates:
+                _confirm_duplicates(file, duplicates, as_json=json_output)
+                with _showing_progress(storing):
+                    await start(again=True)
+            except LinesAlreadyExecuted as error:
+                # A corrected file has changed lines that may already have had their effects.
+                _report_invalid(file, error.refused, as_json=json_output)
+                raise _nothing_done(file, error.refused) from error
+            except BatchConflict as error:
+                raise CommandError(f"{file}: {error}", USAGE) from error
+            code = await watch.serve_and_show(selected, workers)
+
+    if read.bad and not json_output:
+        stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
+    return worst([code, USAGE]) if read.bad else code
+
+
+async def resume_batch(batch: str, *, options: RunOptions, graph: str | None, json_output: bool) -> int:
+    """Continue a batch, and watch it. Returns the exit code."""
+    changes = _settings_in(options)
+    selected = _named_graph(graph)
+    workers = ExtraWorkers.checked(selected, graph, options.workers)
+    async with _client_for(selected) as client:
+        settings = await _settings_of(client, batch, selected)
+        watch = _BatchWatcher(client, batch, as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings):
+            await batches.resume(client, batch, retry=_outcomes_to_retry(options), changes=changes)
+            return await watch.serve_and_show(selected, workers)
+
+
+def _named_graph(graph: str | None) -> SelectedGraph | None:
+    """The user's own graph, which this process has to serve. Workers serve the demo's."""
+    return load_selected_graph(graph) if graph or default_graph() else None
+
+
+def _client_for(selected: SelectedGraph | None) -> AbstractAsyncContextManager[Client]:
+    return temporal_client(selected.settings, selected.tools) if selected else temporal_client()
+
+
+async def _settings_of(client: Client, batch: str, selected: SelectedGraph | None) -> BatchSettings:
+    """Return a batch's settings. Raises ``CommandError`` if the command names a different graph."""
+    settings = (await load_batch(client, batch)).state.settings
+    needed = settings.graph
+    # The demo's graph has no task queue of its own, and needs no check: every worker serves it.
+    if (
+        selected
+        and needed.task_queue
+        and (needed.task_queue, needed.name) != (selected.task_queue, selected.graph.name)
+    ):
+        raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
+    return settings
+
+
+async def cancel_batch(batch: str, *, reason: str, graph: str | None, json_output: bool) -> int:
+    """Cancel a batch, and watch its rollbacks. Returns the exit code."""
+    selected = _named_graph(graph)
+    async with _client_for(selected) as client:
+        needed = (await _settings_of(client, batch, selected)).graph
+        sagas = await batches.cancel(client, batch, reason)
+        if sagas and selected and needed.task_queue:
+            selected.start()
+        is_left_to_others = selected is None and needed.task_queue is not None
+        async for workflow_ids in batches.watch_cancel(client, batch):
+            if is_left_to_others and await batches.lacks_worker(client, workflow_ids):
+                raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
+        return await _BatchWatcher(client, batch, as_json=json_output).show()
+
+
+def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
+    return CommandError(f"no worker serves {graph.name}. {what_waits} when one does: repeat this with --graph", OPEN)
+
+
+@dataclass(frozen=True)
+class _BatchWatcher:
+    """Shows a batch until it ends or pauses.
+
+    Attributes:
+        shows_answers: Whether the result of each line is printed, as for a canary.
+    """
+
+    client: Client
+    batch: str
+    as_json: bool
+    shows_answers: bool = False
+
+    @asynccontextmanager
+    async def pausing_if_interrupted(self, settings: BatchSettings) -> AsyncGenerator[None]:
+        """Pause the batch at Ctrl-C. Another signal, as from a deployment, only ends this process."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            resume = resume_command(self.batch, settings)
+            graph = settings.graph
+            if not exit_requested():
+                await self._pause_after_ctrl_c()
+                note = f"batch {self.batch} is paused, and starts no more lines. To continue: {resume}"
+            elif graph.task_queue:
+                # The graph is the user's own, and this process may be the only one that serves it.
+                note = f"batch {self.batch} continues only while its graph {graph.name} is served: {resume}"
+            else:
+                note = f"batch {self.batch} continues in the background: see 'countermand batch status {self.batch}'"
+            stderr().print(note, soft_wrap=True)
+            raise
+
+    async def _pause_after_ctrl_c(self) -> None:
+        try:
+            await batches.pause(self.client, self.batch, "by Ctrl-C")
+        except (AuditError, RPCError) as error:
+            advice = f"any worker of its graph continues it, until 'countermand batch pause {self.batch}' succeeds"
+            raise CountermandError(f"batch {self.batch} could not be paused ({error}): {advice}") from error
+
+    async def serve_and_show(self, selected: SelectedGraph | None, workers: ExtraWorkers) -> int:
+        """Serve the batch's graph if the command has one, and ``show`` the batch.
+
+        The graph is served only now that the command's input is accepted, because a worker continues whatever it finds.
+        """
+        if selected is None:
+            await self._require_worker()
+            return await self.show()
+        try:
+            selected.start()
+        except Exception:
+            await batches.pause(self.client, self.batch, "its graph could not be served")
+            raise
+        workers.start()
+        return await self.show()
+
+    async def _require_worker(self) -> None:
+        """Raise ``CommandError`` if the batch runs the user's own graph, and no worker takes its first task."""
+        graph = (await _settings_of(self.client, self.batch, None)).graph
+        if graph.task_queue and not await batches.has_worker(self.client, self.batch):
+            raise _no_worker(f"Batch {self.batch} continues", graph)
+
+    async def show(self) -> int:
+        """Show the progress, the main reasons for failures, and what to do next. Returns the worst line's exit code."""
+        batch = await read_snapshot(self.client, self.batch)
+        if not self.as_json:
+            for note in rollbacks_in(batch):
+                stderr().print(note, style="yellow", soft_wrap=True)
+        shown: set[str] = set()
+        with BatchProgressDisplay(stderr(), self.batch, quiet=self.as_json) as progress:
+            async with aclosing(batches.watch(self.client, self.batch)) as updates:
+                async for now, ended in updates:
+                    progress.show(now)
+                    new = [each for each in ended if each.saga not in shown and self._prints(each, batch)]
+                    shown.update(each.saga for each in new)
+                    await self._print_lines(new)
+
+        batch = await read_snapshot(self.client, self.batch)
+        now = batch.status
+        failures = await read_failures(self.client, self.batch)
+        if not self.as_json:
+            for line in failure_lines(failures):
+                stderr().print(line, style="yellow", soft_wrap=True)
+            for step in next_steps(now, batch.state.settings):
+                stderr().print(step, soft_wrap=True)
+        elif failures:
+            print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
+        return exit_code_of_batch(now)
+
+    def _prints(self, ended: EndedAttempt, batch: BatchSnapshot) -> bool:
+        """JSON has every attempt. A canary shows only those that it has started."""
+        is_own = (ended.attempt, ended.item.generation) == (ended.item.attempt, batch.state.generation)
+        return self.as_json or (self.shows_answers and is_own)
+
+    async def _print_lines(self, ended: Sequence[EndedAttempt]) -> None:
+        """Print the result of each attempt."""
+        for line in await bounded_gather(partial(read_line, self.client), ended):
+            if self.as_json:
+                print_json(line.model_dump(mode="json"))
+            else:
+                stdout().print(one_line(f"{line.saga.id}: {line.ending}: {line.text}"), soft_wrap=True)
+
+
+def _confirm_duplicates(file: str, duplicates: DuplicateLines, *, as_json: bool) -> None:
+    """Ask whether to run lines again that another batch already committed.
+
+    Raises:
+        CommandError: The answer is no, or there is no terminal.
+    """
+    can_ask = sys.stdin.isatty() and not as_json
+    if can_ask and confirm(stderr(), f"{file}: {duplicates}. Place them again?"):
+        return
+    advice = f"remove them, use --again to run all, or use --batch {duplicates.batch} to replace that batch's file"
+    raise CommandError(f"{file}: {duplicates}: {advice}; nothing was done", USAGE)
+
+
+@contextmanager
+def _showing_progress(activity: str) -> Generator[None]:
+    """Show a spinner during some work. In a pipe, print one line if the work takes long."""
+    console = stderr()
+    text = Text(one_line(activity))
+    announcement = threading.Timer(_SLOW_AFTER, console.print, [text])
+    if not console.is_terminal:
+        announcement.start()
+    try:
+        with console.status(text):
+            yield
+    finally:
+        announcement.cancel()
+
+
+def _nothing_done(file: str, bad: Sequence[InvalidBatchLine]) -> CommandError:
+    return CommandError(f"{file}: {_count(bad)}, see above: nothing was done", USAGE)
+
+
+def _count(bad: Sequence[InvalidBatchLine]) -> str:
+    return counted(len(bad), "invalid line")
+
+
+def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool) -> None:
+    for line in bad:
+        if as_json:
+            print_json({"bad": line.model_dump(mode="json")})
+        else:
+            stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
+
+
+def _content_of(file: str) -> bytes:
+    """A file's bytes, or enough of them to show that it is too large."""
+    try:
+        with nullcontext(sys.stdin.buffer) if file == STANDARD_INPUT else Path(file).open("rb") as source:
+            return source.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise CommandError(
+            f"{file}: {error.strerror}: use an XLSX, CSV or JSONL file, or - for standard input", USAGE
+        ) from error
+
+
+def _read(file: str, encoding: str, wording: Wording, selected: SelectedGraph) -> BatchFile:
+    try:
+        wording.templates.check_for(selected.graph)
+        read = read_batch(_content_of(file), wording, name=file, encoding=encoding)
+    except BatchInvalid as error:
+        raise CommandError(str(error), USAGE) from error
+    read = read.with_valid_contexts(selected.graph, Principal(user=local_user()))
+    return replace(read, lines=selected.check_lines(read.lines))
+
+
+def _show_first_requests(file: BatchFile, *, as_json: bool) -> None:
+    """Let the user see what the rows have become."""
+    valid = file.valid
+    for line in valid[:_SHOWN_REQUESTS]:
+        if as_json:
+            print_json({"number": line.number, "id": line.shown_id, "request": line.text})
+        else:
+            stderr().print(one_line(f"{file.name}:{line.number}: {line.text}"), style="dim", soft_wrap=True)
+    if len(valid) > _SHOWN_REQUESTS and not as_json:
+        stderr().print(f"and {counted(len(valid) - _SHOWN_REQUESTS, 'other request')}", style="dim")
+
+
+def _settings_in(options: RunOptions) -> dict[str, object]:
+    """The fields of ``BatchSettings`` that were given. Raises ``CommandError`` for an invalid value."""
+    if options.concurrency is not None and not 1 <= options.concurrency <= MAX_CONCURRENCY:
+        raise CommandError(f"--concurrency {options.concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
+    if options.limit is not None and options.limit < 1:
+        raise CommandError(f"--limit {options.limit}: use 1 or more", USAGE)
+    stop_after = _stop_after(options.stop_after_failures)
+    settings = {"limit": options.limit, "concurrency": options.concurrency, "stop_after": stop_after}
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _outcomes_to_retry(options: RunOptions) -> set[TurnOutcome]:
+    return outcomes_to_retry(failed=options.retry_failed, revoked=options.retry_revoked)
+
+
+def _wording_of(options: LineOptions) -> Wording:
+    """Parse the options. Raises ``CommandError`` for a value without its key."""
+    templates = LineTemplates(
+        id=options.id,
+        user=options.user,
+        configurable=parse_assignments("--configurable", options.configurable),
+        context=parse_assignments("--context", options.context),
+    )
+    return Wording(prompt=options.prompt, templates=templates)
+
+
+def _stop_after(given: str | None) -> FailureThreshold | None:
+    """Parse ``--stop-after-failures``: a positive number of lines, such as 20, or a percentage, such as 2.5%."""
+    if given is None:
+        return None
+    if re.fullmatch(r"\d{1,6}", given) and int(given) > 0:
+        return FailureThreshold(lines=int(given))
+    if re.fullmatch(r"\d{1,3}(\.\d+)?%", given):
+        percent = float(given.removesuffix("%"))
+        if 0 < percent <= 100:  # noqa: PLR2004 - percent
+            return FailureThreshold(percent=percent)
+    raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)
