@@ -60,10 +60,8 @@ async def seal_all(client: Client, values: Mapping[StorageLocation, BaseModel]) 
     # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
     converter = client.data_converter.payload_converter
     stored: list[bytes] = []
-    for location, value in values.items():
-        payloads = converter.to_payloads([value])
-        if codec:
-            payloads = await codec.encode(payloads)
+    for location, payload in zip(values, converter.to_payloads([*values.values()]), strict=True):
+        payloads = await codec.encode([payload]) if codec else [payload]
         stored.append(envelope.seal(Payloads(payloads=payloads).SerializeToString(), location))
     return stored
 

@@ -47,6 +47,9 @@ _ZLIB = b"z"
 _MAX_OVERHEAD = 4096
 """More bytes than an envelope adds to a value, also with a cipher that wraps keys in text."""
 
+_LOCATION_ENCODER = json.JSONEncoder(default=repr)
+"""A key comes from the columns of a row, and an edited row may have values of any type."""
+
 
 class Cipher(Protocol):
     """Authenticated encryption of stored data. Implement it to use your own keys or a KMS."""
@@ -225,8 +228,7 @@ def _header_of(key_id: str) -> bytes:
 
 
 def _associated_data(location: StorageLocation) -> bytes:
-    # A key comes from the columns of a row, and an edited row may have values of any type.
-    return json.dumps(location, default=repr).encode()
+    return _LOCATION_ENCODER.encode(location).encode()
 
 
 def _split(stored: object) -> _EnvelopeParts:
