@@ -175,9 +175,10 @@ async def duplicate_check(
         return no_check
     # A line that was queued all along has kept other batches from running it, unless its own was cancelled.
     stayed_queued = _queued(() if batch.state.is_cancelled else batch.items)
-    added = {request: line for request, line in _queued(items).items() if request not in stayed_queued}
+    queued = [item for identity, item in _queued(items).items() if identity not in stayed_queued]
+    added = {item.identity: item.line for item in queued}
     # Records also cover the batches whose rows were erased, or lost in a restore. They have a line's own digest.
-    added |= {line.request_digest: line for line in added.values()}
+    added |= {item.request: item.line for item in queued}
     sagas = await records_of(batch.client).with_effects_for([*added], settings.principal.tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]
     executed = [outcome for outcome in TurnOutcome if outcome.executed]
@@ -195,5 +196,5 @@ async def duplicate_check(
     return check
 
 
-def _queued(items: Sequence[BatchItem]) -> dict[str, BatchLine]:
-    return {item.identity: item.line for item in items if item.state == jobs.QUEUED}
+def _queued(items: Sequence[BatchItem]) -> dict[str, BatchItem]:
+    return {item.identity: item for item in items if item.state == jobs.QUEUED}

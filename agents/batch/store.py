@@ -36,7 +36,8 @@ IS_QUEUED_BUT_CANCELLED = (JobItemRow.state == jobs.QUEUED) & JobItemRow.job.in_
 )
 HAS_STARTED = JobItemRow.saga.is_not(None)
 
-_INSERTED_AT_ONCE = 2_000
+_INSERTED_AT_ONCE = 5_000
+"""Each commit rewrites most of the index of requests. But the audit log waits for it, at this size some 0.1 s."""
 
 
 class BatchNotFound(CountermandError):

@@ -37,7 +37,10 @@ async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_
             numbers |= await asyncio.to_thread(_numbers_by_request, file.sheet, earlier)
     stored = await database_of(client).read(partial(jobs.stored_requests, [*numbers]))
     known_as = {numbers[request]: request for request in sorted(stored)}
-    return [line.model_copy(update={"known_as": known_as.get(line.number, "")}) for line in file.lines]
+    return [
+        line.model_copy(update={"known_as": known_as[line.number]}) if line.number in known_as else line
+        for line in file.lines
+    ]
 
 
 def _numbers_by_request(sheet: Sheet, wording: Wording) -> dict[str, int]:
