@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
@@ -62,7 +62,6 @@ ORDER = "a small environment in eu-west for ada@example.com at"
 ROUNDS = 3
 PLAIN_LINES = 500
 WARM_UP = 10
-SIZES = (1_000, 100_000)
 CLUSTER_QUOTA = 1_000_000
 AT_END = 3
 DESK = describe_graph(agents.desk, ORDER_DESK.graph_name, timedelta(seconds=30), DEMO)
@@ -139,7 +138,7 @@ class Bench:
             raise RuntimeError(f"not all lines committed: {status}")
         return count / (perf_counter() - began)
 
-    async def begin(self, lines: list[BatchLine], limit: int | None = None) -> str:
+    async def begin(self, lines: list[BatchLine]) -> str:
         """Start a batch of orders."""
         batch = f"bench-{uuid.uuid4().hex[:8]}"
         settings = BatchSettings(
@@ -147,7 +146,6 @@ class Bench:
             graph=DESK,
             concurrency=self.concurrency,
             options=SagaOptions(),
-            limit=limit,
         )
         await batches.start(self.client, batch, lines, settings, task_queue=queue_of_batches(QUEUE))
         return batch
@@ -288,26 +286,6 @@ async def chats(lines: int, turns: int) -> dict[str, float]:
     return figures | {"chat_p95_ratio": figures["chat_beside_p95_ms"] / figures["chat_alone_p95_ms"]}
 
 
-async def sizes() -> dict[str, list[float]]:
-    """Measure how soon a small and a large batch start their first line, and how long their status takes."""
-    rounds: defaultdict[str, list[float]] = defaultdict(list)
-    async with bench(1) as running:
-        client = running.client
-        await running.run_batch(WARM_UP)
-        for count in SIZES:
-            lines = _orders(count)
-            began = datetime.now(UTC)
-            batch = await running.begin(lines, limit=1)
-            await batches.handle_of(client, batch).result()
-            first = await client.get_workflow_handle(f"{batch}/1").describe()
-            rounds[f"first_of_{count}_s"].append((first.start_time - began).total_seconds())
-            for _ in range(ROUNDS):
-                asked = perf_counter()
-                await batches.status(client, batch)
-                rounds[f"status_of_{count}_ms"].append((perf_counter() - asked) * 1000)
-    return rounds
-
-
 def _p95(times: list[float]) -> float:
     return quantiles(times, n=100, method="inclusive")[94]
 
@@ -321,7 +299,6 @@ def main() -> None:
     parser.add_argument("--concurrency", type=int, default=32, help="lines at a time")
     parser.add_argument("--model-ms", type=int, default=0, help="how long each model call takes")
     parser.add_argument("--turns", type=int, default=0, help="also time this many chat turns, alone and during a batch")
-    parser.add_argument("--sizes", action="store_true", help="instead, time the start and status of large batches")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--serve", nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -330,9 +307,7 @@ def main() -> None:
         asyncio.run(serve(address, world, Path(folder), int(model_ms), queues))
         return
     lines = options.lines or options.concurrency * (2 if options.quick else 10)
-    rounds = asyncio.run(
-        sizes() if options.sizes else rates(lines, options.workers, options.concurrency, options.model_ms)
-    )
+    rounds = asyncio.run(rates(lines, options.workers, options.concurrency, options.model_ms))
     figures = {name: median(values) for name, values in rounds.items()}
     if options.turns:
         figures |= asyncio.run(chats(lines, options.turns))
