@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
+from countermand.cli.terminal.console import COMMITTED, COMPENSATED
 from tests.support.commands import CommandResult, Commands
 
 APP = '''
 from langchain.agents import create_agent
 
-from countermand import Countermand, Money, ToolRefused, compensable
-from countermand.saga import FrozenModel
+from countermand import Countermand, FrozenModel, Money, ToolRefused, compensable
 from countermand.testing import ScriptedModel
 
 class Payment(FrozenModel):
@@ -24,14 +24,14 @@ def book(item: str) -> str:
 @compensable(undo=lambda call: None, money="capture")
 def charge() -> Payment:
     """Charge a card."""
-    return Payment(amount=Money(amount=1250, currency="USD"))
+    return Payment(amount=Money(amount=1250, currency="usd"))
 
 sagas = Countermand(name="travel")
 fails = sagas.wrap(create_agent(ScriptedModel.calling("book", {"item": "flight"}, {"item": "sold out"}), [book]))
 pays = sagas.wrap(create_agent(ScriptedModel.calling("charge", {}), [charge]))
 '''
 
-FOR_RUNNING = {"langchain", "langchain_core", "langgraph", "langsmith", "redis", "openpyxl", "order_desk.toolset"}
+FOR_RUNNING = {"langchain", "langchain_core", "langgraph", "langsmith", "redis", "openpyxl"}
 
 
 def imported_by(command: CommandResult) -> set[str]:
@@ -46,8 +46,9 @@ async def test_only_a_step_with_money_makes_a_reading_command_import_the_applica
     reader = Commands(commands.folder, {"PYTHONPROFILEIMPORTTIME": "1", "COUNTERMAND_APP": "app:sagas"}, cold=True)
 
     async with commands.up():
-        for graph in ("fails", "pays"):
-            await commands.run("batch", "run", "orders.csv", "--batch", graph, "--graph", f"app:{graph}")
+        for graph, code in (("fails", COMPENSATED), ("pays", COMMITTED)):
+            ran = await commands.run("batch", "run", "orders.csv", "--batch", graph, f"--graph=app:{graph}", "--again")
+            assert ran.code == code, ran.err
 
         for arguments, shown in (
             ("saga list", "fails/a"),
