@@ -118,6 +118,9 @@ _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET = 8
 """Shorter values of environment variables are not masked: they would match ordinary words."""
 
+_LOOKAHEAD = 4_000
+"""How many characters after the shown start of a text are searched, to recognize a secret that begins within it."""
+
 _silenced = ContextVar("silenced", default="")
 
 
@@ -132,6 +135,29 @@ def masked(text: str) -> str:
     if ":" not in text and "=" not in text:
         return text
     return _NAMED.sub(_WITHOUT_VALUE, text)
+
+
+def masked_start(text: str, length: int, name: str = "") -> str:
+    """Mask a text, and cut it to ``length`` characters and an ellipsis. ``name`` is its field, as in ``masked_json``.
+
+    Masking takes half a second for a megabyte, so only the start is searched.
+    """
+    if _ENDS_WITH_NAME.search(name):
+        return SECRET
+    searched = 2 * (length + _LOOKAHEAD)
+    start = masked(text[:searched])
+    while searched < len(text) and _may_show_part_of_secret(start, length):
+        searched *= 2
+        start = masked(text[:searched])
+    return f"{start[:length]}…" if len(start) > length else start
+
+
+def _may_show_part_of_secret(start: str, length: int) -> bool:
+    """Whether the first characters of a masked slice may belong to a secret that the slice has cut in two."""
+    # Short placeholders for long secrets bring the end of the slice forward.
+    is_end_near = len(start) < length + _LOOKAHEAD
+    # A JSON Web Token is recognized only after its claims, which may have any length.
+    return is_end_near or "eyJ" in start[:length]
 
 
 def masked_json(value: JsonValue, name: str = "") -> JsonValue:

@@ -22,7 +22,7 @@ from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.masking import masked
+from countermand.saga.model.masking import masked_start
 from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
@@ -42,10 +42,8 @@ _RESIDUAL_LABELS = {
 
 def describe_call(tool: str, args: JsonObject) -> str:
     """A call with its arguments, in one short line without secrets."""
-    given = masked(", ".join(f"{name}={value!r}" for name, value in args.items()))
-    if len(given) > _LONGEST_CALL:
-        given = given[:_LONGEST_CALL] + "…"
-    return f"{tool}({given})"
+    given = ", ".join(f"{name}={value!r}" for name, value in args.items())
+    return f"{tool}({masked_start(given, _LONGEST_CALL)})"
 
 
 class OutcomeTexts(NamedTuple):

@@ -13,6 +13,7 @@ from countermand.saga.model.masking import (
     masked_for_log,
     masked_json,
     masked_refusal,
+    masked_start,
     secret_field,
     without_password,
 )
@@ -238,3 +239,30 @@ def test_a_url_whose_password_a_driver_would_show_as_its_host_is_refused(name: s
         Settings.model_validate({name: url})
 
     assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        "4242 4242 4242 4242",
+        "sk-live_" + "a1" * 20,
+        "password='" + "x " * 9_000 + "'",
+        "eyJhbGciOiJIUzI1NiJ9." + "a" * 20_000 + ".c2ln",
+    ],
+    ids=len,
+)
+def test_the_start_of_a_long_text_is_masked_as_the_whole_text_would_be(secret: str) -> None:
+    for offset in range(0, 56, 5):
+        text = f"{'w' * offset} {secret} {'more ' * 4_000}"
+        assert masked_start(text, 60) == masked(text)[:60] + "…"
+
+
+def test_a_long_secret_does_not_bring_half_of_a_later_one_into_the_start() -> None:
+    for length in range(8_080, 8_130):
+        text = f"password={'x' * length} 4242 4242 4242 4242"
+        assert masked_start(text, 60) == f"password={SECRET} {CARD_NUMBER}"
+
+
+def test_the_start_of_a_field_with_the_name_of_a_secret_is_not_shown() -> None:
+    assert masked_start("hunter2", 60, "db_password") == SECRET
+    assert masked_start("hunter2", 60, "nickname") == "hunter2"
