@@ -19,10 +19,10 @@ from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.exception_formatting import as_title
 from countermand.saga.model.ids import BATCH_QUEUE, SagaName
 from countermand.saga.model.lock_names import declared_locks
-from countermand.saga.model.masking import masked, masked_json
+from countermand.saga.model.masking import masked, masked_json, masked_start
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.serialization import kind_of, leaves_in, map_leaves
+from countermand.saga.model.serialization import kind_of, leaves_in
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
@@ -263,11 +263,11 @@ def declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
         return None
 
     template = tool.summary
-    values = {name: masked_json(value, name) for name, value in (step.args | (step.result or {})).items()}
+    values = step.args | (step.result or {})
     if any(name not in values for name in _PLACEHOLDER.findall(template)):
         # The template names a field of the result, and a call that failed has no result.
         return None
-    return _PLACEHOLDER.sub(lambda placeholder: str(values[placeholder[1]]), template)
+    return _PLACEHOLDER.sub(lambda placeholder: str(masked_json(values[placeholder[1]], placeholder[1])), template)
 
 
 def _default_summary(step: RecordedStep) -> str:
@@ -300,18 +300,15 @@ def _named(name: str, value: JsonValue) -> str:
 
 
 def _short_values(fields: JsonObject) -> tuple[list[tuple[str, JsonValue]], list[tuple[str, JsonValue]]]:
-    """Return the texts and numbers at any depth, masked and cut, each after its name: the ids, and the others."""
+    """Return the first texts and numbers at any depth, masked and cut, after their names: the ids, and the others."""
     ids: list[tuple[str, JsonValue]] = []
     others: list[tuple[str, JsonValue]] = []
-    for name, value in leaves_in(map_leaves(masked_json(fields), _cut)):
+    for name, value in leaves_in(fields):
+        found = ids if _is_named_like_id(name) else others
         # Not ``isinstance``, for which a bool is an int.
-        if type(value) in {str, int, float}:
-            (ids if _is_named_like_id(name) else others).append((name, value))
+        if len(found) < _VALUES_PER_RESULT and type(value) in {str, int, float}:
+            found.append((name, masked_start(value, _LONGEST_VALUE, name) if isinstance(value, str) else value))
     return ids, others
-
-
-def _cut(_name: str, value: JsonValue) -> JsonValue:
-    return f"{value[:_LONGEST_VALUE]}…" if isinstance(value, str) and len(value) > _LONGEST_VALUE else value
 
 
 def _is_named_like_id(field: str) -> bool:
