@@ -29,7 +29,7 @@ from countermand.agents.langgraph.internals import is_unset
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.sizes import MAX_BYTES, json_bytes, over_limit
+from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
@@ -57,11 +57,7 @@ def recorded_arguments(invocation: ToolInvocation) -> JsonObject:
             if name in given and given[name] is not field.default
         }
         args = tool.args.model_construct(**values)
-
-    recorded = stored_arguments(args)
-    if why := over_limit("arguments", json_bytes(recorded), MAX_BYTES):
-        raise PolicyRefused("schema", why)
-    return recorded
+    return stored_arguments(args, MAX_BYTES)
 
 
 def without_defaults(tool: ToolSpec, args: JsonObject) -> JsonObject:

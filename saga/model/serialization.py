@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import rfc8785
 from pydantic import BaseModel, JsonValue, ValidationError
+from pydantic_core import to_json
 
 from countermand.saga.model.types import JsonObject
 
@@ -30,6 +31,7 @@ UNRECORDED: JsonObject = {EXACT_VALUE: None}
 """A placeholder for the result of a call that returned, if that result can't be stored in a payload."""
 
 _ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 _CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 
 MAX_INTEGER = 2**53 - 1
@@ -47,6 +49,9 @@ _UTF_16 = methodcaller("encode", "utf-16-be")
 _SMALLEST = 1e-4
 _LARGEST = 1e16
 """Between these, Python writes a number without an exponent, and with the same digits as RFC 8785."""
+
+_LONG_TEXT = 1_000
+"""From this length on, pydantic quotes a text faster than ``json`` does, and with the same escapes."""
 
 _MAX_SHOWN = 40
 _MAX_FIELDS = 8
@@ -152,6 +157,8 @@ def check_result(result: BaseModel, stored: JsonObject) -> None:
 
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:
     """Delete from ``complete``, at any depth, the fields that are None and are not in ``given``."""
+    if complete == given:
+        return
     if isinstance(complete, dict) and isinstance(given, dict):
         for name, value in list(complete.items()):
             if name in given:
@@ -191,7 +198,7 @@ def canonical(value: JsonValue) -> bytes:
     """
     try:
         return _canonical(value).encode()
-    except (rfc8785.CanonicalizationError, UnicodeEncodeError):
+    except ValueError:
         return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -199,7 +206,7 @@ def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of
     """Serialise like the package ``rfc8785``, which is too slow: 1 s for 3 MB, and a workflow task fails after 2 s."""
     match value:
         case str():
-            return encode_basestring(value)
+            return encode_basestring(value) if len(value) < _LONG_TEXT else to_json(value).decode()
         case dict():
             # ASCII names have the same order in UTF-16, so they need not be encoded.
             is_ascii = "".join(value).isascii()
@@ -332,4 +339,4 @@ def _shown_number(number: float) -> str:
 
 
 def _is_well_formed(text: str) -> bool:
-    return re.search(r"[\ud800-\udfff]", text) is None
+    return text.isascii() or _SURROGATE.search(text) is None

@@ -1,6 +1,8 @@
 """A call on its way to becoming a step: who makes it, and what the guard decides about it."""
 
 import json
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
@@ -13,6 +15,7 @@ from countermand.saga.model.exception_formatting import as_one_line, for_develop
 from countermand.saga.model.ids import find_idempotency_key
 from countermand.saga.model.policy import Money
 from countermand.saga.model.serialization import dump_args, load
+from countermand.saga.model.sizes import json_bytes, over_limit
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import FrozenModel, JsonObject, RecordedContext
 
@@ -126,26 +129,35 @@ def parse_arguments(model: type[BaseModel], args: JsonObject) -> BaseModel:
         raise PolicyRefused("schema", f"the arguments can't be checked: {type(error).__name__}: {error}") from error
 
 
-def stored_arguments(args: BaseModel) -> JsonObject:
+def stored_arguments(args: BaseModel, max_bytes: int | None = None) -> JsonObject:
     """Convert arguments to JSON, and check that they load back unchanged. Raises ``PolicyRefused``.
 
     The policy judges the arguments as given, but the tool gets them as loaded from the history. A validator that
-    changes a value each time it runs would make the two differ.
+    changes a value each time it runs would make the two differ. Arguments over ``max_bytes`` are refused unchecked.
     """
     model = type(args)
-    try:
+    with _refusing_errors_of(model):
         stored = dump_args(args)
+    if max_bytes is not None and (why := over_limit("arguments", json_bytes(stored), max_bytes)):
+        raise PolicyRefused("schema", why)
+    with _refusing_errors_of(model):
         # Without ``iter``, ``dict`` would take a model that has a field named ``keys`` for a mapping.
         loaded = dict(iter(load(model, stored)))
-    except Exception as error:
-        # A tool's serializers and validators may raise anything, which would roll back the whole saga.
-        raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
 
     changed = [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]
     if changed:
         detail = f"{model.__name__} changes it when saved as JSON and loaded: check its validators and serializers"
         raise PolicyRefused("schema", for_developer(f"{changed[0]} would reach the tool with another value", detail))
     return stored
+
+
+@contextmanager
+def _refusing_errors_of(model: type[BaseModel]) -> Generator[None]:
+    """A tool's serializers and validators may raise anything, which would roll back the whole saga."""
+    try:
+        yield
+    except Exception as error:
+        raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
 
 
 def describe_invalid_arguments(error: ValidationError) -> str:

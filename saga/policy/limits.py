@@ -407,9 +407,9 @@ class SessionPolicyState(StoredModel):
         trusted source. Any other effect always needs one, and with ``taint="strict"`` every effect does. After a read
         that is merely not declared as trusted, only the tools with ``sensitive`` arguments are judged, by their values.
         """
-        if tool.effect is not EffectKind.READ:
+        if self.tainted and tool.effect is not EffectKind.READ:
             # Without a sensitive value to trace, nothing shows that the user wanted this effect.
             is_judged_by_values = policy.taint != "strict" and names_target(tool, args)
-            if self.tainted and not is_judged_by_values:
+            if not is_judged_by_values:
                 return True
         return bool(self.untrusted_values(tool, args))

@@ -26,3 +26,11 @@ def test_canonical_json_is_that_of_rfc_8785(value: JsonValue) -> None:
         expected = json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
 
     assert canonical(value) == expected
+
+
+def test_a_long_text_has_the_same_form_as_a_short_one() -> None:
+    every_character = "".join(chr(code) for code in range(0x110000) if not 0xD800 <= code <= 0xDFFF)
+    assert canonical(every_character) == rfc8785.dumps(every_character)
+
+    with_surrogate = "é" * 5_000 + "\ud800"
+    assert canonical(with_surrogate) == json.dumps(with_surrogate).encode()
