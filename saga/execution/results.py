@@ -51,7 +51,9 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
 
     has_storage = activity.client().data_converter.external_storage is not None
     limit = STORED_MAX_BYTES if has_storage else MAX_BYTES
-    note = "return a reference instead" if has_storage else "without an external storage"
+    note = (
+        "return a reference instead" if has_storage else f"set COUNTERMAND_PAYLOAD_FOLDER to allow {STORED_MAX_BYTES:,}"
+    )
     if why := over_limit("result", json_bytes(payload), limit, note):
         raise UnserializableResult(why)
     return payload

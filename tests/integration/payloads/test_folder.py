@@ -104,5 +104,5 @@ async def test_without_a_folder_a_huge_result_is_undone_with_the_reason(temporal
 
     assert report.state is SagaState.COMPENSATED
     assert report.cause is not None
-    assert "may have 256,000 (without an external storage)" in report.cause.message
+    assert "may have 256,000 (set COUNTERMAND_PAYLOAD_FOLDER to allow 20,000,000)" in report.cause.message
     assert STORE.of("refused") == []
