@@ -4,7 +4,7 @@ A step is entered in the ledger before its call is sent, so a rollback knows eve
 
     step = saga.register(book, {"hotel": "Ritz"}, rule="allowlist")    # gives the call its number and its key
     saga.launch(step)                                                  # runs the call in a task of its own
-    booking = await saga.finish(step)
+    await saga.finish(step)                                            # step.value() is now the booking
     await saga.commit()                                                # or: await saga.rollback(cause)
 
 Once the pivot (the first irreversible step) may have taken effect, the saga can't roll back. A tool with
@@ -16,7 +16,6 @@ A workflow reset rewinds the ledger, but not the effects of later calls. ``reset
 import asyncio
 from collections.abc import Callable
 
-from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.execution.handing_over import hand_over, later_segments
@@ -33,7 +32,6 @@ from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import STARTED_BY, StepId
-from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import (
     LASTING,
     CauseKind,
@@ -212,8 +210,8 @@ class SagaExecutor:
         step.scheduling.start(task)
         return task
 
-    async def finish(self, step: SagaStep) -> BaseModel:
-        """Wait for a launched step and return its result. Cancelling the waiter does not cancel the step.
+    async def finish(self, step: SagaStep) -> None:
+        """Wait until a launched step has its ``value``. Cancelling the waiter does not cancel the step.
 
         Raises:
             ToolRefused: The call certainly had no effect; the saga continues.
@@ -222,11 +220,11 @@ class SagaExecutor:
         """
         # A step that is queued and yet has an outcome was dropped before the commit, so it raises below.
         if step.scheduling.queued and step.forward.outcome is None:
-            return Queued()
+            return
         if step.scheduling.task is not None:
             await self._wait_for(step, step.scheduling.task)
         if step.forward.outcome is CallOutcome.DONE and step.forward.result is not None:
-            return step.value()
+            return
 
         if self._ledger.failure is not None:
             raise SagaFailed(self._ledger.failure)

@@ -37,7 +37,7 @@ from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT,
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.pending import Pending
+from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
@@ -506,7 +506,9 @@ class SagaStep:
             self.forward.revise_outcome(CallOutcome.UNKNOWN)
 
     def value(self) -> BaseModel:
-        """The result of a step that is done."""
+        """The result of a step that is done, or ``Queued`` while it waits in the outbox."""
+        if self.forward.outcome is None:
+            return Queued()
         return load(self.tool.result, self.forward.result)
 
     def report(self) -> StepReport:

@@ -254,7 +254,7 @@ class PolicyGuard:
 
     async def call(
         self, admit: Callable[[], Awaitable[AdmittedCall]], withdrawn: Callable[[], bool] = lambda: False
-    ) -> BaseModel:
+    ) -> SagaStep:
         """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``_run``.
 
         ``withdrawn`` returns whether the caller has stopped waiting, as when a graph has cancelled the call.
@@ -274,10 +274,12 @@ class PolicyGuard:
             if admitted.step.irreversible and not await open_call.others_succeed():
                 # ``_run`` makes no call for a refused step, and raises the refusal.
                 admitted.refuse(PARALLEL_FAILED)
-            return await self._run(admitted, withdrawn)
+            await self._run(admitted, withdrawn)
         except ApprovalRequired:
             open_call.deferred = True
             raise
+        else:
+            return admitted.step
         finally:
             open_call.ended = True
             self._open_calls.remove(open_call)
@@ -285,8 +287,8 @@ class PolicyGuard:
                 # Otherwise later effects would wait forever for this step to start.
                 admitted.refuse("not run, because its caller stopped waiting")
 
-    async def _run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> BaseModel:
-        """Wait for a cleared step's predecessors, then make its call and return the result.
+    async def _run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> None:
+        """Wait for a cleared step's predecessors, then make its call.
 
         Raises:
             ToolRefused: The call had no effect.
@@ -306,7 +308,7 @@ class PolicyGuard:
         step = admitted.step
         self.saga.launch(step)
         try:
-            return await self.saga.finish(step)
+            await self.saga.finish(step)
         finally:
             # Also without a result: the text of a refusal comes from the provider, too.
             self._remember(admitted.call, step.forward.result)

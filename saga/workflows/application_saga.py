@@ -580,8 +580,7 @@ class ApplicationSaga:
         def is_stopped() -> bool:
             return self._is_over() or request.id in self._calls.cancelled
 
-        await self._guard.call(lambda: self._admit(request), is_stopped)
-        return result_of(self._calls.steps[request.id])
+        return result_of(await self._guard.call(lambda: self._admit(request), is_stopped))
 
     async def _admit(self, request: CallRequest) -> AdmittedCall:
         """Register a call as a step, and tell the step in which process its code runs."""

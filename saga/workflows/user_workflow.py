@@ -76,7 +76,8 @@ class WorkflowSaga:
             call = await guard.prepare(tool.declaration, args, CallOrigin(agent))
             return guard.admit(call, approval=ApprovalOutcome.waiver(waive_approval))
 
-        return cast("ResultT", await guard.call(admit))
+        step = await guard.call(admit)
+        return cast("ResultT", step.value())
 
     def report(self) -> SagaReport:
         """The saga's state and steps, as they are now."""
