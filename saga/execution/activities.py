@@ -147,16 +147,21 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
-        outer = OuterCall(this_attempt(step.call, step.snapshot), tool, step.inner_rules)
-        try:
-            output = await _make_call(step, outer, pipeline)
-        except ApplicationError as error:
-            if not outer.verdicts:
-                raise
-            raise marked_as_expected(error, {INNER_VERDICTS: [each.model_dump() for each in outer.verdicts]}) from None
-        return output.model_copy(update={"inner_verdicts": tuple(outer.verdicts)})
+        return await run_step(step, tool, pipeline)
 
     return forward
+
+
+async def run_step(step: StepInput, tool: ToolSpec, pipeline: AttemptPipeline) -> StepOutput:
+    """Make a tool's call within the running activity, and add the verdicts on its inner calls to its outcome."""
+    outer = OuterCall(this_attempt(step.call, step.snapshot), tool, step.inner_rules)
+    try:
+        output = await _make_call(step, outer, pipeline)
+    except ApplicationError as error:
+        if not outer.verdicts:
+            raise
+        raise marked_as_expected(error, {INNER_VERDICTS: [each.model_dump() for each in outer.verdicts]}) from None
+    return output.model_copy(update={"inner_verdicts": tuple(outer.verdicts)})
 
 
 async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipeline) -> StepOutput:

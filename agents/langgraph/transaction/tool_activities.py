@@ -27,7 +27,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.saga.client.loop_bridge import CallerJob, WaitingCaller
-from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.activities import activities_of, run_step
 from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
@@ -220,8 +220,7 @@ class ToolActivities:
         dispatcher = self._accept(step)
         self.enter_application()
 
-        run_step = activities_of([dispatcher.tool], self.pipeline)[dispatcher.tool.name]
-        call = asyncio.create_task(run_step(step))
+        call = asyncio.create_task(run_step(step, dispatcher.tool, self.pipeline))
         try:
             await asyncio.wait([call])
         except asyncio.CancelledError:
