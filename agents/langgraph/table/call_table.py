@@ -26,6 +26,7 @@ from countermand.agents.langgraph.table.rows import (
     ArgumentDigests,
     CallRecord,
     CallSite,
+    CallStatus,
     digests_by_name,
     fingerprint_of,
 )
@@ -68,7 +69,12 @@ class CallTable:
 
     def task_started(self, position: TaskPosition) -> None:
         """Unclaim what a task's earlier attempt has made, and what later supersteps have."""
+        # Positions are ordered by their supersteps, so this is the least one that the task can affect.
+        superstep = (*position[:-1], position[-1]._replace(path=""))
         with self.lock:
+            affected = [record for record in self.records if record.position >= superstep or record.held_by]
+            if not affected:
+                return
             self.go_back(position[:-1], position[-1].graph, position[-1].step + 1)
             self._lose(partial(is_replaced, by=position))
             self._set_aside(partial(is_below, task=position))
@@ -211,10 +217,10 @@ class CallTable:
             return record.has_other_injected(site), is_tried_again, record.position != site.position, is_of_other_node
 
         with self.lock:
-            equal = [record for record in self.records if record.is_call_of(tool, fingerprint)]
+            equal = self._calls_of(tool, fingerprint)
             record = min((each for each in equal if _may_take(each, site)), key=preference, default=None)
             if record is None:
-                return self._add(site, tool, args)
+                return self._add(site, tool, args, fingerprint)
             record.repeat(site.position, replays_refusal=self.is_final(record))
             return record
 
@@ -230,21 +236,22 @@ class CallTable:
         return refused.is_from_earlier_turn or any(not are_parallel(refused.branch, each.position) for each in lost)
 
     def match_request(
-        self, tool: str, args: JsonObject, call_id: str, made_for_it: Callable[[CallRecord], bool]
+        self, tool: str, get_args: Callable[[], JsonObject], call_id: str, made_for_it: Callable[[CallRecord], bool]
     ) -> bool:
         """Return whether a model's call was made: a row has its id or its arguments, or was ``made_for_it``.
 
-        A hand-written tool node passes on no ids, so its row gets the id here.
+        A hand-written tool node passes on no ids, so its row gets the id here. The arguments may be large, and are
+        converted only if the id doesn't decide.
         """
-        fingerprint = fingerprint_of(args)
         with self.lock:
             of_tool = [record for record in self.records if record.tool == tool]
-            for record in of_tool:
-                if call_id in record.call_ids and (
-                    record.counts or (record.done and record.fingerprint == fingerprint)
-                ):
-                    return True
-            without_id = [record for record in of_tool if record.counts and not record.call_ids]
+            with_id = [record for record in of_tool if call_id in record.call_ids]
+            if any(record.counts for record in with_id):
+                return True
+            fingerprint = fingerprint_of(get_args())
+            if any(record.done and record.fingerprint == fingerprint for record in with_id):
+                return True
+            without_id = [record for record in of_tool if not record.call_ids and record.counts]
             equal = [record for record in without_id if record.fingerprint == fingerprint]
             record = next(iter(equal or filter(made_for_it, without_id)), None)
             if record is None:
@@ -259,7 +266,7 @@ class CallTable:
         with self.lock:
             # It has a row if it has asked for an approval before a pause. No retry may take that any more.
             asked = (each for each in self.records if each.tool == tool and call_id in each.call_ids and not each.done)
-            record = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args)
+            record = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args, fingerprint_of(args))
             record.claim(position)
             record.add_id(call_id)
             return record
@@ -270,15 +277,15 @@ class CallTable:
         It counts only if a resumed run uses that ``@task``'s result.
         """
         with self.lock:
-            record = self._add(CallSite(position), tool, args)
+            record = self._add(CallSite(position), tool, args, fingerprint_of(args))
             record.refuse(refusal)
             record.set_aside()
 
-    def _add(self, site: CallSite, tool: str, args: JsonObject | None) -> CallRecord:
-        fingerprint = fingerprint_of(args)
+    def _add(self, site: CallSite, tool: str, args: JsonObject | None, fingerprint: str) -> CallRecord:
         # It is not random, so that two processes which resume one checkpoint agree on it.
         identity = digest([repr(site.position), tool, fingerprint])[-24:]
-        while any(record.identity == identity for record in self.records):
+        taken = {record.identity for record in self.records}
+        while identity in taken:
             identity = digest(identity)[-24:]
         record = CallRecord(
             identity=identity,
@@ -290,14 +297,15 @@ class CallTable:
             running=True,
         )
         skipped = [effect.identity for effect in self.lost_effects() if not are_parallel(site.position, effect.branch)]
-        record.preceding = link_to_refusals(record, site, self.records).model_copy(update={"skipped": tuple(skipped)})
+        preceding = link_to_refusals(record, site, self.refused_calls())
+        record.preceding = preceding.model_copy(update={"skipped": tuple(skipped)})
         self.records.append(record)
         return record
 
     def mark_read(self, messages: Sequence[object], reader: str) -> None:
         """Record that the model of a graph has read the refusals in these messages. A summary may remove them later."""
-        for record in self.records:
-            if record.is_refused and reader not in record.read_by and record.is_answered_in(messages):
+        for record in self.refused_calls():
+            if reader not in record.read_by and record.is_answered_in(messages):
                 record.read_by = (*record.read_by, reader)
 
     # Queries.
@@ -309,6 +317,8 @@ class CallTable:
         and both are undone. That is impossible from the pivot on, and with a ``rollback`` option that keeps effects.
         """
         skipped = [effect for effect in self.lost_effects() if effect.identity in call.preceding.skipped]
+        if not skipped:
+            return None
         if not is_strict:
             # Such a run may go on after a failed subagent, whose effects nobody takes.
             skipped = [each for each in skipped if each.tool == call.tool and each.position[:1] == call.position[:1]]
@@ -318,8 +328,11 @@ class CallTable:
 
     def equal_to(self, call: CallRecord) -> list[CallRecord]:
         """The calls of one saga with the same tool and arguments, including this one."""
-        equal = [record for record in self.records if record.is_call_of(call.tool, call.fingerprint)]
+        equal = self._calls_of(call.tool, call.fingerprint)
         return [record for record in equal if record.committed_in == call.committed_in]
+
+    def _calls_of(self, tool: str, fingerprint: str) -> list[CallRecord]:
+        return [record for record in self.records if record.fingerprint == fingerprint and record.tool == tool]
 
     def calls_within(self, parent: TaskPosition, graph: str) -> list[CallRecord]:
         """The calls of the graph with this name that the task at ``parent`` runs."""
@@ -329,23 +342,29 @@ class CallTable:
         """The calls with a model's id in the superstep of the task at ``position``. Inner calls have the outer id."""
         parent = position[:-1]
         task = position[-1]
-        with_id = [record for record in self.calls_within(parent, task.graph) if call_id in record.call_ids]
-        return [record for record in with_id if record.position[len(parent)].step == task.step]
+        with_id = [record for record in self.records if call_id in record.call_ids]
+        within = [record for record in with_id if is_within(record.position, parent, task.graph)]
+        return [record for record in within if record.position[len(parent)].step == task.step]
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""
-        fingerprint = fingerprint_of(args)
-        done = [record for record in self.records if record.done and not record.is_from_earlier_turn]
-        return any(record.is_call_of(tool, fingerprint) for record in done)
+        equal = self._calls_of(tool, fingerprint_of(args))
+        return any(record.done and not record.is_from_earlier_turn for record in equal)
 
     def effects(self) -> list[CallRecord]:
         """The calls with an effect for which this run is responsible, without those of earlier sagas that it reuses."""
-        return [record for record in self.records if record.done and not (record.superseded or record.committed_in)]
+        return [record for record in self.records if record.is_own_effect]
 
     def lost_effects(self) -> list[CallRecord]:
         """The unclaimed effects. The graph knows nothing of them, so its run must not commit."""
         with self.lock:
-            return [record for record in self.effects() if record.unclaimed]
+            return [record for record in self.records if record.unclaimed and record.is_own_effect]
+
+    def refused_calls(self) -> list[CallRecord]:
+        """The calls that have ended without an effect, and were not tried again."""
+        # Each step asks this, and most rows are done. Their status rules them out faster than a property can.
+        no_effect = CallStatus.NO_EFFECT
+        return [record for record in self.records if record.status is no_effect and record.is_refused]
 
     def refused(self) -> list[CallRecord]:
         """The refusals that keep a strict saga from committing: neither excused, nor settled by another call."""
@@ -354,7 +373,7 @@ class CallTable:
 
     def refusals(self) -> list[str]:
         """The messages of all calls that were refused and not tried again. An interrupted call has no message."""
-        return [record.refusal for record in self.records if record.is_refused and record.refusal]
+        return [record.refusal for record in self.refused_calls() if record.refusal]
 
     def is_midway(self) -> bool:
         """Whether a call is still running, or a subgraph that has had an effect is, as in a background job."""

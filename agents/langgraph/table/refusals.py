@@ -28,9 +28,9 @@ class _RefusalMatch(NamedTuple):
     replaced_by: CallRecord | None
 
 
-def link_to_refusals(call: CallRecord, site: CallSite, earlier: Sequence[CallRecord]) -> PrecedingCalls:
+def link_to_refusals(call: CallRecord, site: CallSite, refusals: Sequence[CallRecord]) -> PrecedingCalls:
     """Find the refusals to which a new call can be a reaction. If it is the second try of one, that is superseded."""
-    of_tool = [other for other in earlier if other.is_refused and other.tool == call.tool]
+    of_tool = [other for other in refusals if other.tool == call.tool]
     refused = [other for other in of_tool if not other.has_other_injected(site) and _follows(site, call, other)]
     equal = [other for other in refused if other.fingerprint == call.fingerprint]
     invalid = ""

@@ -215,6 +215,11 @@ class CallRecord(BaseModel):
         return (self.done or self.running) and not self.superseded
 
     @property
+    def is_own_effect(self) -> bool:
+        """Whether the call has an effect for which its run is responsible, and not an earlier saga."""
+        return self.done and not (self.superseded or self.committed_in)
+
+    @property
     def counts(self) -> bool:
         """Whether the call is part of the run's work so far. It is not, once its code has started again."""
         return self.has_failed or not self.unclaimed
@@ -235,10 +240,6 @@ class CallRecord(BaseModel):
     def branch(self) -> TaskPosition:
         """The task that may come back for the call, so that no parallel task may take it."""
         return self.position[: self.shared_within]
-
-    def is_call_of(self, tool: str, fingerprint: str) -> bool:
-        """Whether this is a call of that tool with those arguments."""
-        return self.tool == tool and self.fingerprint == fingerprint
 
     def has_other_injected(self, site: CallSite) -> bool:
         """Whether this call was made with other injected arguments, as for another passenger."""

@@ -73,6 +73,7 @@ class RunState:
         self.risk = ""
         self._sent_objections = self.objections()
         self._sent_undeclared: set[str] = set()
+        self._dumped_rows: dict[str, dict[str, object]] = {}
         self._sync = ClientStateSync()
 
     @classmethod
@@ -204,9 +205,9 @@ class RunState:
 
     def _dump_changed_rows(self) -> JsonObject:
         # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
-        changed = [
-            row for row in self.calls.records if self._sync.take_if_changed(row.identity, (*vars(row).values(),))
-        ]
+        rows = {row.identity: row for row in self.calls.records}
+        changed = [row for identity, row in rows.items() if self._dumped_rows.get(identity) != vars(row)]
+        self._dumped_rows.update({row.identity: vars(row).copy() for row in changed})
         return {row.identity: row.dump() for row in changed}
 
 

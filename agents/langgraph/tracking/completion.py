@@ -191,7 +191,8 @@ class CompletionTracker:
             return within is not None and is_below(record.position, within) and record.made >= requested.seen
 
         tool = name_index.current_name(call["name"])
-        return self._calls.match_request(tool, self._arguments(call, requested.graph), call["id"] or "", is_made_for_it)
+        get_args = partial(self._arguments, call, requested.graph)
+        return self._calls.match_request(tool, get_args, call["id"] or "", is_made_for_it)
 
     def model_responded(self, agent_node: AgentNode, response: AIMessage) -> None:
         """Record a model's response, which supersedes the agent's earlier ones."""
@@ -225,9 +226,9 @@ class CompletionTracker:
 
     def _retry_unknown(self, call: ToolCall, graph: TrackedGraphRun) -> None:
         """Let a model's call take the place of one of an unknown tool. If it fails too, that is its own refusal."""
-        args: JsonObject = to_jsonable_python(call["args"], fallback=str)
-        for record in self._calls.calls_within(graph.parent, graph.name):
-            if record.is_refused and record.is_renamed_by(args):
+        for record in self._calls.refused_calls():
+            is_in_graph = is_within(record.position, graph.parent, graph.name)
+            if is_in_graph and record.is_renamed_by(to_jsonable_python(call["args"], fallback=str)):
                 record.superseded = True
                 return
 
@@ -402,7 +403,7 @@ class CompletionTracker:
 
     def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
         """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""
-        unanswered = [record for record in self._calls.records if record.is_refused and not record.refusal]
+        unanswered = [record for record in self._calls.refused_calls() if not record.refusal]
         if any(record.position in paused for record in unanswered):
             return True
         for requested in self._open.copy().values():
