@@ -33,7 +33,6 @@ class ClientStateSync:
         self._writer = uuid.uuid4().hex[:8]
         self._requests = 0
         self._last_state: JsonObject = {}
-        self._last_calls: dict[str, tuple[object, ...]] = {}
         self._unacknowledged: dict[str, _UnacknowledgedChange] = {}
 
     def has_sent(self, key: str) -> bool:
@@ -49,13 +48,6 @@ class ClientStateSync:
         changed = {key: value for key, value in state.items() if self._last_state.get(key) != value}
         self._last_state = state
         return changed
-
-    def take_if_changed(self, identity: str, fields: tuple[object, ...]) -> bool:
-        """Return whether the fields of a call differ from last time, and remember them for the next time."""
-        if self._last_calls.get(identity) == fields:
-            return False
-        self._last_calls[identity] = fields
-        return True
 
     def for_next_request(self, changes: JsonObject) -> ClientStateDelta:
         """Number a request, and give it these changes together with all earlier ones that are not acknowledged."""
