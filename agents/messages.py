@@ -23,6 +23,7 @@ from langchain_core.messages import (
     ToolMessage,
 )
 from pydantic import Field, PlainSerializer, TypeAdapter
+from pydantic_core import to_json
 
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import FrozenModel, JsonObject
@@ -232,31 +233,31 @@ def cut_text(text: str, longest: int) -> str:
 # The transcript of a conversation: its newest turns.
 
 
-def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
+def _turn_starts(context: Sequence[JsonObject]) -> list[int]:
     """Return the indexes of the messages that the user wrote; each of them starts a turn."""
     return [
         index
         for index, message in enumerate(context)
-        if isinstance(message, HumanMessage) and not is_any_notice(message)
+        if message["type"] == "human" and _NOTICE not in cast("JsonObject", message.get("additional_kwargs", {}))
     ]
 
 
-def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
+def drop_oldest_turns(context: Sequence[JsonObject]) -> Sequence[JsonObject]:
     """Drop the oldest turns until the remaining turns fit in ``MAX_CONVERSATION_BYTES``.
 
     The last turn, and any messages before the first turn, are always kept.
     """
-    starts = turn_starts(context)
+    starts = _turn_starts(context)
     if not starts:
-        return [*context]
+        return context
 
-    sizes = [len(Messages.dump_json([message])) for message in context]
     first_kept = starts[0]
-    size_kept = sum(sizes[first_kept:])
+    size_kept = len(to_json(context[first_kept:]))
     for next_start in starts[1:]:
         if size_kept <= MAX_CONVERSATION_BYTES:
             break
-        size_kept -= sum(sizes[first_kept:next_start])
+        # Each message is followed by a comma or the closing bracket. The opening bracket stays.
+        size_kept -= len(to_json(context[first_kept:next_start])) - 1
         first_kept = next_start
     return [*context[: starts[0]], *context[first_kept:]]
 

@@ -382,7 +382,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
         deltas = self._sealed([previous.as_delta_of(newest)] if previous else [])
         thread = newest.key["thread"]
         other = aliased(_CheckpointRow)
-        bases = select(other.base).where(other.thread == thread, other.base.is_not(None))
+        bases = select(other.base).where(other.thread == thread, other.namespace == "", other.base.is_not(None))
         is_needed = _CheckpointRow.base.is_not(None) | _CheckpointRow.checkpoint.in_(bases)
         # An update, because it locks the row on PostgreSQL.
         lock_newest = update(_CheckpointRow).filter_by(**newest.key, base=None).values(base=None)

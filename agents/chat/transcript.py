@@ -11,7 +11,6 @@ from typing import Self
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage
 from pydantic import AliasChoices, Field
-from pydantic_core import to_json
 
 from countermand.agents.chat.session_state import (
     LateRollback,
@@ -23,7 +22,6 @@ from countermand.agents.chat.session_state import (
 from countermand.agents.chat.store import EXPIRED, ConversationStore
 from countermand.agents.chat.turn_io import ThreadState, TurnInput, TurnResult
 from countermand.agents.messages import (
-    MAX_CONVERSATION_BYTES,
     NoticeKind,
     as_json,
     as_notice,
@@ -81,9 +79,7 @@ class _WorkingContext:
     def adding(self, messages: Sequence[AnyMessage], **next_turn: object) -> Self:
         """Return the next version, with ``messages`` appended, and the named fields of ``next_turn`` replaced."""
         changed = self.next_turn.model_copy(update={"said": self.next_turn.said + len(messages), **next_turn})
-        kept = (*self.messages, *as_json(messages))
-        if len(to_json(kept)) > MAX_CONVERSATION_BYTES:
-            kept = as_json(drop_oldest_turns(from_json(kept)))
+        kept = drop_oldest_turns((*self.messages, *as_json(messages)))
         return replace(self, version=self.version + 1, messages=kept, next_turn=changed)
 
     def as_context(self) -> SessionContext:

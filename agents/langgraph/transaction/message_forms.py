@@ -59,10 +59,9 @@ def in_form_of(messages: Sequence[object], added: Sequence[BaseMessage]) -> Sequ
 
 
 def _unanswered(messages: Sequence[object]) -> dict[str, _Call]:
+    last_answer = next((index for index in reversed(range(len(messages))) if _is_answer(messages[index])), 0)
     calls: dict[str, _Call] = {}
-    for message in messages:
-        if _is_answer(message):
-            calls = {}
+    for message in messages[last_answer:]:
         calls |= _calls_in(message)
         for call_id in _answered_by(message):
             calls.pop(call_id, None)

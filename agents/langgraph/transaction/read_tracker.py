@@ -74,7 +74,8 @@ class ReadTracker:
         self._owned: dict[str, None] = {}
         self._scanned_ids: set[str] = set()
         self._passages: list[SourcedText] = []
-        # Results become passages only when a call has sensitive arguments.
+        # The user's texts and the results become passages only when a call has sensitive arguments.
+        self._unsplit_user_texts: list[str] = []
         self._unsplit = deque[_UnscannedResult]()
         self._save: EngineWork[None] | None = None
         self._lock = threading.RLock()
@@ -159,9 +160,10 @@ class ReadTracker:
                 if getattr(message, "id", None) in self._scanned_ids:
                     continue
                 if isinstance(message, ToolMessage):
-                    self._add_message(message, messages[:index], in_subgraph=not of_user)
+                    args = _arguments_of(message.tool_call_id, messages, before=index)
+                    self._add_message(message, args, in_subgraph=not of_user)
                 elif isinstance(message, HumanMessage) and of_user and not _is_generated(message):
-                    self._passages.append(said_by_user(message.text))
+                    self._unsplit_user_texts.append(message.text)
                 else:
                     continue
                 if message.id is not None:
@@ -176,30 +178,31 @@ class ReadTracker:
         """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
         with self._lock:
             if has_traced_values(tool, args):
-                self._split_results()
+                self._split_texts()
             owned = tuple(id_ for id_ in used_ids(tool, args) if id_ in self._owned)
             sources = tuple(sources_of(tool, args, self._passages))
             return _bounded(
                 SessionPolicyState(tainted=self._tainted, has_read=self.has_read, owned=owned, passages=sources)
             )
 
-    def _split_results(self) -> None:
-        """Turn the results that have arrived since the last time into passages, in their order."""
+    def _split_texts(self) -> None:
+        """Turn the user's texts, and then the results, that have arrived since the last time into passages."""
+        self._passages += map(said_by_user, self._unsplit_user_texts)
+        self._unsplit_user_texts.clear()
         while self._unsplit:
             result = self._unsplit.popleft()
             self._passages += passages_of(
                 result.tool, result.args, result.value, self._passages, tainted=result.was_tainted
             )
 
-    def _add_message(self, message: ToolMessage, earlier: Sequence[object], *, in_subgraph: bool) -> None:
-        """Record the result in a message, which may be an earlier run's. ``earlier`` has the call that it answers."""
+    def _add_message(self, message: ToolMessage, args: JsonObject | None, *, in_subgraph: bool) -> None:
+        """Record the result in a message, which may be an earlier run's. ``args`` are its call's, if known."""
         has_succeeded = message.status == "success"
         result: JsonValue = message.text
         if has_succeeded:
             # ``ALREADY_DONE`` is the note that we append for the model to the result of a repeated ``once_per`` call.
             with suppress(ValueError):  # Not every result is JSON.
                 result = json.loads(message.text.removesuffix(ALREADY_DONE))
-        args = _arguments_of(message.tool_call_id, earlier)
 
         declared = self._tools.declarations(message.name or "", in_subgraph=in_subgraph)
         # The message has only a name, which several declared tools may share. The result is recorded for each of them.
@@ -217,9 +220,10 @@ def _bounded(state: SessionPolicyState) -> SessionPolicyState:
     return SessionPolicyState().merged(state)
 
 
-def _arguments_of(call_id: str, messages: Sequence[object]) -> JsonObject | None:
-    """The arguments of the latest call with this id in some messages; None if they don't have the call."""
-    for message in reversed(messages):
+def _arguments_of(call_id: str, messages: Sequence[object], before: int) -> JsonObject | None:
+    """The arguments of the latest call with this id before an index of some messages; None if there is no such call."""
+    for index in reversed(range(before)):
+        message = messages[index]
         if isinstance(message, AIMessage):
             for call in message.tool_calls:
                 if call["id"] == call_id:
