@@ -1,6 +1,6 @@
 """How fast the context cache is, compared with a bare redis GET of the same bytes in the same run.
 
-``python benchmarks/context_cache.py [--quick] [--json]``; times in microseconds.
+``python benchmarks/context_cache.py [--quick] [--mcp-kib KIB] [--json]``; times in microseconds.
 """
 
 import asyncio
@@ -216,7 +216,7 @@ async def measure_miss(folder: Path, kib: int, count: int) -> Row:
     return await measure("miss", kib, 1, count, partial(store.read, ref, context.tenant))
 
 
-async def run(count: int) -> list[Row]:
+async def run(count: int, mcp_kib: int) -> list[Row]:
     """Run all measurements on new servers."""
     async with AsyncExitStack() as stack:
         folder, ports = (
@@ -234,7 +234,7 @@ async def run(count: int) -> list[Row]:
                 for row in await measure_redis(connection, kib, concurrency, count)
             ]
             rows += [await measure_near(connection, kib, count) for kib in (4, 64)]
-            rows += await measure_mcp(connection, url, 4, max(50, count // 10))
+            rows += await measure_mcp(connection, url, mcp_kib, max(50, count // 10))
         rows += [await measure_miss(folder, kib, max(50, count // 10)) for kib in (4, 64)]
     return rows
 
@@ -246,27 +246,29 @@ def mcp_ratios(rows: list[Row]) -> list[float]:
 
 
 def targets(rows: list[Row]) -> list[Target]:
-    """The targets, for 4 KiB at concurrency 1."""
+    """The targets, for 4 KiB at concurrency 1. Those of MCP are for the size that was measured."""
+    over_mcp = [row.p50 for row in rows if row.operation == "get_context (MCP)"]
     small = {row.operation: row for row in rows if (row.kib, row.concurrency) == (4, 1)}
     return [
         Target("Redis hit p99, ms", small["get"].p99 / 1000, 1),
         Target("Redis hit p50 over bare GET p50", small["get"].p50 / small["bare GET"].p50, 2),
         Target("Redis hit p99 over bare GET p99", small["get"].p99 / small["bare GET"].p99, 2),
         Target("near hit p50, µs", small["near get"].p50, 20),
-        Target("get_context over MCP p50, ms", small["get_context (MCP)"].p50 / 1000, 4),
-        Target("get_context over an empty MCP tool, p50", median(mcp_ratios(rows)), 1.3),
+        Target("get_context over MCP p50, ms", median(over_mcp) / 1000, 4),
+        Target("get_context over an empty MCP tool, p50", median(mcp_ratios(rows)), 1.15),
     ]
 
 
 @app.default
-def main(*, quick: bool = False, as_json: Annotated[bool, Parameter("--json")] = False) -> None:
+def main(*, quick: bool = False, mcp_kib: int = 4, as_json: Annotated[bool, Parameter("--json")] = False) -> None:
     """Measure, and compare with the targets.
 
     Args:
         quick: Run a tenth of the operations.
+        mcp_kib: The size of the context that is read over MCP.
         as_json: Print one JSON document.
     """
-    rows = asyncio.run(run(500 if quick else 5000))
+    rows = asyncio.run(run(500 if quick else 5000, mcp_kib))
     judged = targets(rows)
     if as_json:
         print(

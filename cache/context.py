@@ -106,6 +106,8 @@ class ContextCache:
 
     def for_tenant(self, tenant: str) -> Self:
         """The cache of another tenant, with the same connection, memory and counters."""
+        if tenant == self.tenant:
+            return self
         cache = copy(self)
         cache.tenant = checked_account_id(tenant)
         cache._contexts = replace(self._contexts, tenant=tenant)  # noqa: SLF001 - of this class
