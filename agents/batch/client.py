@@ -135,7 +135,8 @@ async def start(
         again: Queue lines that another batch has. A later retry is still checked.
 
     Raises:
-        BatchConflict: The batch is running with other lines, would have too many, or was erased after its effects.
+        BatchConflict: The batch is another tenant's, is running with other lines, would have too many, or was erased
+            after its effects.
         LinesAlreadyExecuted: Corrected lines already had their effects.
         DuplicateLines: Another batch has one of the lines to queue; see ``BatchSettings.refuse_duplicates``.
     """
@@ -155,6 +156,8 @@ async def start(
             ) from None
         batch = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue))
         items = ()
+    if settings.principal.stored.tenant != batch.state.settings.principal.stored.tenant:
+        raise BatchConflict(f"batch {batch_id!r} belongs to another tenant: pass its --tenant, or another --batch")
     run = await _run_unless_restored(batch)
 
     # A batch without a running workflow still counts as active if another client is just about to start that.

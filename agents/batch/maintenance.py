@@ -8,7 +8,7 @@ from temporalio.client import Client
 from countermand.agents.batch.outcomes import LineOutcome
 from countermand.agents.batch.snapshot import read_snapshot, with_lost_attempts
 from countermand.agents.batch.state import BatchState
-from countermand.agents.batch.store import ALL, list_batches, retried_on_conflict
+from countermand.agents.batch.store import ALL, list_batches, load_states, retried_on_conflict
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.audit.database import JobItemRow, JobRow
 from countermand.saga.model.ids import BATCH
@@ -48,10 +48,12 @@ async def find_unfinished_batch(client: Client, user: Principal) -> str | None:
 @retried_on_conflict
 async def erase_batches(client: Client, user: Principal) -> int:
     """Delete a user's batches, and the content of their lines in others' batches. Returns the number of the former."""
-    for batch_id in await list_batches(client, jobs.has_item_for(user)):
-        batch = await read_snapshot(client, batch_id, JobItemRow.account == user.user)
-        erased = [item.erased() for item in batch.items if item.line.user == user.user]
-        await batch.stored.save(batch.stored.changes(erased))
+    account = str(user.user)
+    taken_over = [state.id for state in await load_states(client, user.tenant) if account in state.former_owners]
+    for batch_id in await list_batches(client, jobs.has_item_for(user) | JobRow.name.in_(taken_over)):
+        batch = await read_snapshot(client, batch_id, JobItemRow.account.in_([account, ""]))
+        erased = [item.erased() for item in batch.items if batch.state.is_line_of(item, account)]
+        await batch.stored.save(batch.stored.changes(erased), partial(BatchState.without_former_owner, user=account))
 
     owned = await list_batches(client, jobs.is_owned_by(user))
     # A client that died while it stored a batch has left a job without a name.

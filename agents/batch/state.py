@@ -316,6 +316,7 @@ class BatchState(FrozenModel):
         created: When it was first started; None for a batch of release 0.6.
         commands: How many commands it has got. Each one invalidates the decisions that are not yet written.
         generation: How often it was started or resumed.
+        former_owners: The last generation of each account from which another user has taken it over.
         paused: Why no more lines are started; empty if they are.
         is_interrupted: Whether a command or the model's quota has paused it, and not its lines' outcomes.
         is_restored: Whether it was unfinished at a restore, and so must never continue.
@@ -332,6 +333,7 @@ class BatchState(FrozenModel):
     created: datetime | None = Field(default=None, exclude_if=not_)
     commands: int = 0
     generation: int = 0
+    former_owners: dict[str, int] = Field(default={}, exclude_if=not_)
     paused: str = ""
     is_interrupted: bool = False
     is_restored: bool = False
@@ -418,8 +420,21 @@ class BatchState(FrozenModel):
         state = self.model_copy(update=update)
         return state.model_copy(update={"paused": self.paused or _reason_to_pause(state)})
 
+    def is_line_of(self, item: BatchItem, user: str) -> bool:
+        """Whether a line names a user, or is left from when the batch was theirs. A queued one is the new owner's."""
+        if item.line.user:
+            return item.line.user == user
+        return item.state != QUEUED and item.generation <= self.former_owners.get(user, -1)
+
+    def without_former_owner(self, user: str) -> Self:
+        """The state once a user's lines are erased."""
+        others = {owner: generation for owner, generation in self.former_owners.items() if owner != user}
+        return self.model_copy(update={"former_owners": others})
+
     def resumed(self, settings: BatchSettings, task_queue: str) -> "BatchState":
         """The state at the beginning of the next generation."""
+        owners = self.former_owners | {self.settings.principal.stored.user or "": self.generation}
+        owners.pop(settings.principal.stored.user or "", None)
         return BatchState(
             id=self.id,
             settings=settings.following(self.settings),
@@ -427,6 +442,7 @@ class BatchState(FrozenModel):
             created=self.created,
             commands=self.commands + 1,
             generation=self.generation + 1,
+            former_owners=owners,
             counts=self.counts,
             money=self.money,
         )

@@ -18,7 +18,6 @@ from temporalio.client import Client
 from countermand.agents.batch.state import BatchItem, BatchState, ItemChange
 from countermand.saga.audit.database import JobItemRow, JobRow
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.records import jobs
 from countermand.saga.records.encryption import seal_all, unseal_all
 from countermand.saga.records.shared_database import database_of
@@ -262,11 +261,9 @@ async def load_batch(
     return replace(batch, items=items, outdated=outdated)
 
 
-async def load_states(client: Client, tenant: str) -> list[BatchState]:
+async def load_states(client: Client, stored_tenant: str) -> list[BatchState]:
     """Read the states of all batches of a tenant. Raises ``AuditError`` as ``load_batch`` does."""
-    query = (
-        select(JobRow).filter_by(namespace=client.namespace, tenant=stored_name(tenant)).where(JobRow.name.is_not(None))
-    )
+    query = select(JobRow).filter_by(namespace=client.namespace, tenant=stored_tenant).where(JobRow.name.is_not(None))
     rows = await database_of(client).read(lambda connection: connection.execute(query).all())
     bodies = {_location_of_state(client, job.name, job.id, job.tenant, job.account): job.body for job in rows}
     return await unseal_all(client, bodies, BatchState)

@@ -18,6 +18,7 @@ from countermand.agents.batch.state import BatchState
 from countermand.agents.batch.store import load_batch, load_states
 from countermand.agents.batch.templates import Wording, distinct
 from countermand.saga.audit.database import JobItemRow
+from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.records import jobs
 from countermand.saga.records.shared_database import database_of
 
@@ -25,7 +26,7 @@ from countermand.saga.records.shared_database import database_of
 async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_queue: str) -> list[BatchLine]:
     """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording."""
     wordings = [file.wording]
-    for state in await load_states(client, tenant):
+    for state in await load_states(client, stored_name(tenant)):
         # If another application makes other requests of the same rows, it does another job with them.
         if state.task_queue == task_queue:
             wordings += state.settings.wordings or await _inferred_wordings(client, state, file)

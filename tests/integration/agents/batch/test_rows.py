@@ -265,6 +265,31 @@ async def test_an_erased_line_of_another_users_batch_does_not_run_again(shop: Sh
     assert not await store(shop, lines)
 
 
+async def test_an_erasure_reaches_the_lines_of_a_batch_that_another_user_has_continued(shop: Shop) -> None:
+    client = await shop.client()
+
+    async def run_as(user: str, file: dict[str, str], tenant: str = "Acme Ltd") -> bool:
+        settings = BatchSettings(graph=shop.graph, principal=Principal(user=user, tenant=tenant))
+        queue = batches.queue_of_batches(shop.sagas.task_queue)
+        has_work = await batches.start(client, shop.batch, lines_of(file), settings, task_queue=queue)
+        await finish(shop)
+        return has_work
+
+    file = {"a": "ok ada", "b": "ok bob"}
+    ada = Principal(user="ada@example.com", tenant="Acme Ltd").stored
+    await run_as("ada@example.com", {"a": "ok ada"})
+    with pytest.raises(BatchConflict, match="belongs to another tenant"):
+        await run_as("bob", file, tenant="globex")
+    await run_as("bob", file)
+
+    await erase_batches(client, ada)
+
+    batch = await load_batch(client, shop.batch, ALL)
+    assert [item.line.text for item in batch.items] == ["", "ok bob"]
+    assert str(ada.user) not in batch.state.model_dump_json()
+    assert not await run_as("bob", file)
+
+
 async def test_a_batch_expires_with_the_records(shop: Shop) -> None:
     records = open_records(shop.sagas.settings)
     await store(shop, lines_of(FILE))
