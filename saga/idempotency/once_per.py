@@ -169,7 +169,7 @@ async def anonymize_claims(client: Client, saga_id: str) -> None:
         if claimant is None or claimant.saga_id != saga_id:
             continue
         if (await _left_by(client, claimant, name)).state != "free":
-            await records.claim(client, name, ERASED, replacing=claimant)
+            await records.erase_claim(client, name, saga_id)
 
 
 def _name_of(action: OncePerLookup, namespace: str) -> str:

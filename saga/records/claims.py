@@ -6,11 +6,14 @@ attempts the same refund, it reads that claim, and looks up whether A's step is 
 
 An attacker who pointed the claim at a step that was undone could have the refund paid again. So the step's number is
 in an envelope that opens only for this action, saga and execution.
+
+An action's name is a plain digest of its values, by which anyone could confirm a guess. So the claim of an erased user
+is kept under a keyed digest of that name.
 """
 
 from typing import NamedTuple
 
-from sqlalchemy import Connection, delete, insert, select
+from sqlalchemy import Connection, delete, exists, insert, select
 
 from countermand.saga.audit.database import OncePerClaimRow
 from countermand.saga.history.runs import ClosedSaga
@@ -96,6 +99,17 @@ def restore_claim(claim: OncePerClaim, connection: Connection) -> None:
 def claimed_actions(saga_id: str, connection: Connection) -> list[str]:
     """Return the actions that the steps of a saga were the last to claim."""
     return [*connection.scalars(select(OncePerClaimRow.action).filter_by(saga=saga_id))]
+
+
+def erase_claim(action: str, saga_id: str, anonymous: OncePerClaim, connection: Connection) -> None:
+    """Replace a saga's claim by an anonymous one, unless another saga has claimed the action meanwhile."""
+    if connection.execute(delete(OncePerClaimRow).filter_by(action=action, saga=saga_id)).rowcount:
+        write_claim(anonymous, connection)
+
+
+def has_erased_claims(connection: Connection) -> bool:
+    """Whether any claim is an erased user's."""
+    return bool(connection.scalar(select(exists().where(OncePerClaimRow.saga == ERASED.saga_id))))
 
 
 def remove_erased_claims(before: int, connection: Connection) -> None:

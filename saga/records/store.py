@@ -26,7 +26,7 @@ from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
 from countermand.saga.audit.chain import AuditReceipt
-from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow
+from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, WordIndexRow
 from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries, digest
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
@@ -193,12 +193,23 @@ class SagaRecordStore(ClosedSagaStore):
     async def claimant(self, client: Client, action: str) -> StepId | None:
         """Return the step that last claimed a business action of ``once_per``, if any has."""
 
-        def read() -> StepId | None:
+        def read(name: str) -> tuple[StepId | None, bytes | None]:
             with reading(self._database_of_claims()) as connection:
                 self._check_watermark(connection)
-                return claims.read_claimant(action, envelope_of(client), connection)
+                sealed_key = words.read_backlog(0, connection).key if claims.has_erased_claims(connection) else None
+                return claims.read_claimant(name, envelope_of(client), connection), sealed_key
 
-        return await asyncio.to_thread(read)
+        claimant, sealed_key = await asyncio.to_thread(read, action)
+        if claimant is None and sealed_key:
+            key = await unseal(client, sealed_key, words.KEY_LOCATION, words.WordKey)
+            claimant, _ = await asyncio.to_thread(read, key.pseudonym(action))
+        return claimant
+
+    async def erase_claim(self, client: Client, action: str, saga_id: str) -> None:
+        """Keep a recorded saga's action done, by a claim that shows neither the saga nor the action."""
+        name = (await self._word_key(client)).pseudonym(action)
+        anonymous = claims.sealed_claim(name, claims.ERASED, microseconds(datetime.now(UTC)), envelope_of(client))
+        await self._write(partial(claims.erase_claim, action, saga_id, anonymous))
 
     async def original_of(self, client: Client, repeat: ClosedSaga) -> ClosedSaga | None:
         """Return the saga that last did what another has repeated; None if there are several, or it has no record."""
@@ -245,6 +256,13 @@ class SagaRecordStore(ClosedSagaStore):
         key = await self.index_words(client)
         # A text of nothing but punctuation is a word that no saga has.
         return await self._read(partial(words.rarest_first, key.digests(words.words_in(text) or [text])), default=[])
+
+    async def _word_key(self, client: Client) -> words.WordKey:
+        """Return the key of the index, which the first caller creates."""
+        new_key = await seal(client, words.WordKey.new(), words.KEY_LOCATION)
+        await self._write(partial(words.create, new_key))
+        stored = await self._rows(select(WordIndexRow.key))
+        return await unseal(client, stored[0].key, words.KEY_LOCATION, words.WordKey)
 
     @override
     async def index_words(self, client: Client) -> words.WordKey:

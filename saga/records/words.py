@@ -54,7 +54,7 @@ def words_of(names: Iterable[str | None], steps: Sequence[RecordedStep]) -> set[
 
 
 class WordKey(FrozenModel):
-    """The key of the index."""
+    """The key of the index. It also names the claims of erased users, so it must never be replaced."""
 
     secret: str = Field(repr=False)
 
@@ -62,6 +62,10 @@ class WordKey(FrozenModel):
     def new(cls) -> Self:
         """A random key."""
         return cls(secret=secrets.token_hex(32))
+
+    def pseudonym(self, name: str) -> str:
+        """Return a digest of a name that only the holder of this key can compute."""
+        return hmac.digest(self.secret.encode(), f"name {name}".encode(), "sha256").hex()
 
     def digests(self, words: Iterable[str]) -> set[int]:
         """Return the words as the index has them, in 64 bits each."""
@@ -90,10 +94,16 @@ def read_backlog(limit: int, connection: Connection) -> Backlog:
     return Backlog(next_leaf, key, connection.execute(versions.limit(limit)).all())
 
 
+def create(key: bytes, connection: Connection) -> None:
+    """Create an empty index, unless there is one."""
+    if read_backlog(0, connection).key is None:
+        connection.execute(insert(WordIndexRow).values(next_leaf=0, key=key))
+
+
 def add(backlog: Backlog, new_key: bytes, by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
     """Add the digests of a backlog's versions, unless another process was first. ``new_key`` is for an empty index."""
     next_leaf, key, _ = read_backlog(0, connection)
-    if next_leaf != backlog.next_leaf:
+    if (next_leaf, key) != (backlog.next_leaf, backlog.key):
         return
     connection.execute(delete(WordIndexRow))
     connection.execute(insert(WordIndexRow).values(next_leaf=max(by_leaf) + 1, key=key or new_key))

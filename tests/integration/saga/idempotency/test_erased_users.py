@@ -118,6 +118,8 @@ async def test_an_action_stays_done_and_its_claim_names_nobody(ada: Customer) ->
     saga_id = await book("seat")
     with suppress(SagaRolledBack):
         await book("room", fails=True)
+    with closing(sqlite3.connect(log_location(sagas.settings))) as database:
+        (action,) = database.execute("SELECT action FROM saga_claims WHERE saga = ?", [saga_id]).fetchone()
     await ada.erase()
 
     with pytest.raises(CountermandError, match="was made before"):
@@ -127,6 +129,8 @@ async def test_an_action_stays_done_and_its_claim_names_nobody(ada: Customer) ->
     assert desk.booked == ["room", "seat"]
     with closing(sqlite3.connect(log_location(sagas.settings))) as database, database:
         assert not database.execute("SELECT * FROM saga_claims WHERE saga = ?", [saga_id]).fetchall()
+        # Anybody could compute this digest from a guess of the action's values.
+        assert action.rpartition(":")[2] not in "".join(database.iterdump())
         database.execute("UPDATE saga_claims SET claimed = 0 WHERE saga = ''")
     await records_of(await sagas.client()).delete_expired()
     await book("seat")
