@@ -11,6 +11,8 @@ earlier one in these cases::
     is undone by values, and has no lock    is an equal call with an equal result, so no undo can tell them apart
 
 An undo by an id or a key hits only its own effect. Its locks don't matter, so orders may share the lock of their stock.
+
+A later step no longer relies on anything once its probe proves it gone, as after staff have undone it by hand.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,17 +24,20 @@ from temporalio import activity
 from temporalio.client import Client
 
 from countermand.saga.execution.results import recorded_args
+from countermand.saga.execution.undo_verification import check_environment, finds_effect
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import ClosedSaga, read_closed
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.changed_values import MOST_HARMED, saga_mark
 from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.ids import BATCH_QUEUE
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.serialization import kind_of, leaves_in
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import EffectKind
+from countermand.saga.model.types import CallOutcome, EffectKind
+from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.saga.records.search import effect_terms, ids_in, lock_terms, term
 
 
@@ -77,6 +82,7 @@ class _Effect:
 
     def __init__(self, tool: ToolSpec, step: RecordedStep, task_queue: str) -> None:
         self._step = step
+        self._task_queue = task_queue
         self.locks = set(step.call.locks)
         self.terms = effect_terms(step, task_queue)
         self._kinds = {path.rpartition(".")[2]: kind for path, kind in tool.result_ids.items()}
@@ -105,9 +111,17 @@ class _Effect:
             steps = [*steps, *saga.repeated]
         for step in steps:
             shares_object = not self.terms.isdisjoint(effect_terms(step, saga.task_queue))
-            if self._is_named_by(step) or (shares_object and await _share_a_field(self._step, step)):
+            relies = self._is_named_by(step) or (shares_object and await _share_a_field(self._step, step))
+            if relies and not (self._can_probe(saga, step) and await _is_undone_by_hand(step)):
                 return step
         return None
+
+    def _can_probe(self, saga: ClosedSaga, step: RecordedStep) -> bool:
+        """Whether a later step is a finished call of this application. Another may have tools of the same name."""
+        is_of_application = saga.task_queue.removesuffix(BATCH_QUEUE) == self._task_queue.removesuffix(BATCH_QUEUE)
+        # A repeat has made no call for a probe to find, and an unanswered call may still land.
+        is_finished_call = step in saga.steps and step.outcome is CallOutcome.DONE
+        return is_of_application and is_finished_call
 
     def _is_named_by(self, later: RecordedStep) -> bool:
         """Whether a step was given one of the new ids, or its result refers to one, as by ``replaced_record_id``."""
@@ -145,6 +159,32 @@ async def _standing_steps(client: Client, saga: ClosedSaga) -> Sequence[Recorded
 def _has_undo(step: RecordedStep) -> bool:
     tool = served_tools().find(step.tool)
     return tool is None or tool.effect is EffectKind.COMPENSABLE
+
+
+async def _is_undone_by_hand(step: RecordedStep) -> bool:
+    """Whether a step's probe proves that all its effect is gone. A probe that fails proves nothing."""
+    with suppress(Exception):
+        tool = served_tools().named(step.tool)
+        # A tool that was made for one request may hold another user's account, which would not show the effect.
+        is_shared = tool.name in served_tools()
+        is_visible = step.ended is not None and step.ended + tool.visible_within <= activity.info().started_time
+        if is_shared and is_visible and await _probe_is_conclusive(tool, step):
+            await check_environment(step.call)
+            if pipeline := pipeline_limiting(tool):
+                await pipeline.wait_for_rate_slot(tool)
+            call = step.call.model_copy(update={"snapshot": step.snapshot})
+            return await finds_effect(tool, call, recorded_args(tool, step.args)) is False
+    return False
+
+
+async def _probe_is_conclusive(tool: ToolSpec, step: RecordedStep) -> bool:
+    """Whether a step is undone if its probe misses it. A probe by values also misses a booking that was moved."""
+    if not tool.tracking:
+        return not tool.probes_by_values
+    # No read shows whether a step still relies on a value that it has only set again.
+    changed = _changed_fields(step)
+    intended = await tool.tracking.intended(step.call, recorded_args(tool, step.args))
+    return changed is not None and changed.issuperset(dict(leaves_in(intended)))
 
 
 async def _share_a_field(step: RecordedStep, later: RecordedStep) -> bool:

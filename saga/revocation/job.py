@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from operator import not_
-from typing import Literal, TypeVar
+from typing import Literal, Self, TypeVar
 
 from pydantic import Field
 from temporalio import activity, workflow
@@ -66,6 +66,9 @@ _SAGAS_PER_WORKER = 8
 
 _OUTAGE_TIMEOUT = timedelta(minutes=30)
 """How long a confirmed job waits for a provider, for each page."""
+
+_MOST_SKIPPED = 50
+"""How many skipped sagas a run passes on, so that they fit into a payload. One that is dropped stays a conflict."""
 
 _WORKER_WITHIN = timedelta(seconds=15)
 _POLL_SECONDS = 1.0
@@ -152,31 +155,28 @@ class RevocationJobStatus(FrozenModel):
         return self.preview.sagas.get(ExpectedOutcome.UNDO, 0)
 
 
-class RevocationJobInput(FrozenModel):
-    """What one run of a job passes to the next. ``cursor`` is None once the preview is complete.
-
-    With ``page``, the job previews those sagas, and does not search for any.
-    """
-
-    status: RevocationJobStatus
-    cursor: SelectionCursor | None
-    forecast: ProjectedState = ProjectedState()
-    page: SelectionPage | None = Field(default=None, exclude_if=not_)
-
-
 class PreviewedSaga(FrozenModel):
-    """A saga as it was chosen, with its preview and the digests of all objects that its undos change or use."""
+    """A saga as it was chosen, with its preview and the digests of all objects that its undos change or use.
+
+    ``repeats`` are later sagas that have only set its values again. They are the same order, and are revoked with it.
+    """
 
     saga: SelectedSaga
     preview: SagaPreview
     changes: tuple[str, ...]
     uses: tuple[str, ...]
+    repeats: tuple[SelectedSaga, ...] = Field(default=(), exclude_if=not_)
 
     @property
     def changed_nothing(self) -> bool:
         """Whether the saga never had an effect. An order that staff have cancelled has had one."""
         restores_something = any(step.values for step in self.preview.steps)
         return self.saga.showed_no_change and self.preview.is_fine and not restores_something
+
+    def with_repeats(self, skipped: Sequence["PreviewedSaga"]) -> Self:
+        """A copy with those of some later sagas that rely on this one, although they have changed nothing."""
+        repeats = [later.saga for later in skipped if not set(self.changes).isdisjoint(later.uses)]
+        return self.model_copy(update={"repeats": tuple(repeats)})
 
     def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
@@ -200,6 +200,20 @@ class PreviewedSaga(FrozenModel):
         return len(templates) == 1 and all(templates)
 
 
+class RevocationJobInput(FrozenModel):
+    """What one run of a job passes to the next. ``cursor`` is None once the preview is complete.
+
+    With ``page``, the job previews those sagas, and does not search for any. ``skipped`` has the sagas that ``last``
+    has passed over, because they have changed nothing.
+    """
+
+    status: RevocationJobStatus
+    cursor: SelectionCursor | None
+    forecast: ProjectedState = ProjectedState()
+    page: SelectionPage | None = Field(default=None, exclude_if=not_)
+    skipped: tuple[PreviewedSaga, ...] = Field(default=(), exclude_if=not_)
+
+
 def page_id(job_id: str, kind: Literal["preview", "report"], number: int) -> str:
     """The id of the workflow that stores a page, numbered from 1."""
     return f"{job_id}/{kind}/{number}"
@@ -221,7 +235,7 @@ class RevocationJob:
         # The preview has pages left.
         if given.cursor is not None:
             page = given.page or await _read(CHOOSE, [self._status.selection, given.cursor], SelectionPage)
-            workflow.continue_as_new(await self._preview_page(page, given.forecast))
+            workflow.continue_as_new(await self._preview_page(page, given))
 
         if self._status.phase is JobPhase.PREVIEWED:
             # A preview with nothing to undo does not wait.
@@ -275,18 +289,20 @@ class RevocationJob:
 
     # The preview.
 
-    async def _preview_page(self, page: SelectionPage, projected: ProjectedState) -> RevocationJobInput:
+    async def _preview_page(self, page: SelectionPage, given: RevocationJobInput) -> RevocationJobInput:
         """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
         await self._scale_to_workers(len(page.sagas))
         previews_by_saga = await asyncio.gather(*(self._in_slot(partial(_preview_undos, saga)) for saga in page.sagas))
 
-        predictor = RevocationPredictor(projected)
+        predictor = RevocationPredictor(given.forecast)
         previewed: list[PreviewedSaga] = []
         for saga, undo_previews in zip(page.sagas, previews_by_saga, strict=True):
             previewed.append(_previewed(saga, predictor.predict(saga, undo_previews), undo_previews))
+        skipped = given.skipped
         if self._status.selection.last:
             # A page then has one saga. If that was no order, the search continues.
-            previewed = [each for each in previewed if not each.changed_nothing]
+            skipped += tuple(each for each in previewed if each.changed_nothing)
+            previewed = [each.with_repeats(skipped) for each in previewed if not each.changed_nothing]
         await self._store("preview", self._status.previewed_pages + 1, previewed)
         self._count_page(previewed)
 
@@ -297,14 +313,16 @@ class RevocationJob:
         if page.next is None or has_found_last:
             self._set(phase=JobPhase.PREVIEWED)
             return RevocationJobInput(status=self._status, cursor=None)
-        return RevocationJobInput(status=self._status, cursor=page.next, forecast=predictor.projected_state)
+        return RevocationJobInput(
+            status=self._status, cursor=page.next, forecast=predictor.projected_state, skipped=skipped[-_MOST_SKIPPED:]
+        )
 
     def _count_page(self, page: Sequence[PreviewedSaga]) -> None:
         """Add a stored page of the preview to the job's status."""
         self._set(previewed_pages=self._status.previewed_pages + 1)
         for each in page:
             self._set(preview=self._status.preview.plus(each.preview))
-            if each.saga.four_eyes:
+            if any(saga.four_eyes for saga in (each.saga, *each.repeats)):
                 self._set(four_eyes=True)
             if each.saga.user is not None:
                 # It may have committed since the request was checked.
@@ -330,6 +348,8 @@ class RevocationJob:
         """Wait for the sagas ``before`` this one, revoke it if it can be undone then, and return its result."""
         for newer in before:
             await newer
+        for repeat in previewed.repeats:
+            await self._revoke(repeat)
         preview = await self._in_slot(partial(self._revoke, previewed.saga))
         self._set(done=self._status.done.plus(preview))
         return preview

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Generator
 from contextlib import closing
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,7 @@ class Shop:
             "read": lambda _: dict(provider.account),
             "write": lambda call: provider.account.update(call.value),
             "locks": name,
+            "visible_within": timedelta(),
         }
 
         @restorable(**account, sets=lambda call: {"plan": call.args["plan"]})
@@ -228,6 +230,98 @@ def test_a_later_saga_is_found_if_a_worker_of_an_earlier_release_has_recorded_it
     second = shop.commit("add:lamp")
     with closing(sqlite3.connect(log_location(shop.sagas.settings))) as database, database:
         database.execute("DELETE FROM saga_terms WHERE record = (SELECT id FROM saga_records WHERE saga = ?)", [second])
+
+    assert outcomes(shop.preview(id=first)) == ["conflict"]
+
+
+def test_the_last_order_is_revoked_with_the_updates_that_have_only_repeated_it(shop: Shop) -> None:
+    order = shop.commit("set_plan:pro")
+    later = [shop.commit(calls) for calls in ("set_plan:pro", "set_seats:1", "set_plan:pro")]
+
+    report = shop.confirm(shop.preview(last=True))
+
+    assert [(saga.id, saga.outcome) for saga in report.sagas] == [(order, "compensated")]
+    assert shop.provider.account == Provider().account
+    assert [shop.sagas.report(saga, scope=OPERATOR).state == "committed" for saga in later] == [False, True, False]
+
+
+def test_the_last_order_stays_if_an_update_outside_the_selection_has_repeated_it(shop: Shop) -> None:
+    shop.commit("set_plan:pro")
+    shop.commit("set_plan:pro", Principal(user="bob"))
+
+    assert outcomes(shop.preview(user="ada", last=True)) == ["conflict"]
+
+
+@pytest.mark.parametrize(
+    ("later", "by_hand", "outcome"),
+    [
+        pytest.param("set_plan:team", {"plan": "pro"}, "undo", id="undone"),
+        pytest.param("upgrade", {"seats": 1}, "conflict", id="it has set the same plan too"),
+        pytest.param("set_plan:pro", {}, "conflict", id="it has changed nothing"),
+    ],
+)
+def test_an_update_that_staff_have_undone_is_no_conflict(
+    shop: Shop, later: str, by_hand: dict[str, object], outcome: str
+) -> None:
+    first = shop.commit("set_plan:pro")
+    shop.commit(later)
+    shop.provider.account.update(by_hand)
+
+    preview = shop.preview(id=first)
+
+    assert outcomes(preview) == [outcome]
+    if preview.to_undo:
+        assert (outcomes(shop.confirm(preview)), shop.provider.account["plan"]) == (["compensated"], "free")
+
+
+@pytest.mark.parametrize(
+    ("probe_by", "visible_within", "outcome"),
+    [("key", timedelta(), "undo"), ("values", timedelta(), "conflict"), ("key", timedelta(hours=1), "conflict")],
+)
+def test_a_later_call_is_no_conflict_once_its_probe_proves_it_gone(
+    shop: Shop, probe_by: Any, visible_within: timedelta, outcome: str
+) -> None:
+    insured: set[str] = set()
+
+    @compensable(
+        undo=lambda call: insured.discard(call.key),
+        probe=lambda call: call.key in insured,
+        probe_by=probe_by,
+        visible_within=visible_within,
+    )
+    def insure(order_id: int, idempotency_key: str) -> None:  # noqa: ARG001 - the saga's record has it
+        """Insure an order."""
+        insured.add(idempotency_key)
+
+    shop.sagas.add(insure)
+    shop.tools["insure"] = insure
+    order = shop.commit("order")
+    shop.commit("insure:1")
+    assert outcomes(shop.preview(id=order)) == ["conflict"]
+
+    insured.clear()
+
+    assert outcomes(shop.preview(id=order)) == [outcome]
+
+
+def test_a_reused_result_is_not_taken_for_a_call_that_was_undone(shop: Shop) -> None:
+    seats: set[str] = set()
+
+    @compensable(
+        undo=lambda call: seats.discard(call.key),
+        probe=lambda call: call.key in seats,
+        probe_by="key",
+        visible_within=timedelta(),
+        once_per="{args.row}",
+    )
+    def seat(row: int, idempotency_key: str) -> None:  # noqa: ARG001 - once_per names it
+        """Reserve a seat."""
+        seats.add(idempotency_key)
+
+    shop.sagas.add(seat)
+    shop.tools["seat"] = seat
+    first = shop.commit("seat:1")
+    shop.commit("seat:1 add:lamp")
 
     assert outcomes(shop.preview(id=first)) == ["conflict"]
 
