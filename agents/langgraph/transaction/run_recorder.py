@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import BaseMessage, ToolMessage
+from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import ToolException
@@ -25,7 +25,7 @@ from langchain_core.tracers.context import register_configure_hook
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
 from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START
-from langgraph.types import Command, Interrupt
+from langgraph.types import Command, Interrupt, Send
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter, ValidationError
 from typing_extensions import override
 
@@ -105,7 +105,7 @@ class RecordedError(FrozenModel):
 
 
 class RecordedToolCall(FrozenModel):
-    """What the code of a tool has returned or raised. An undeclared tool's result may be a ``message``.
+    """What the code of a tool has returned or raised. An undeclared tool may return a ``message`` or ``command``.
 
     ``inside`` names the tools within whose calls it was made.
     """
@@ -115,6 +115,7 @@ class RecordedToolCall(FrozenModel):
     inside: tuple[str, ...] = ()
     result: JsonObject | None = None
     message: JsonObject | None = None
+    command: JsonValue = None
     error: RecordedError | None = None
 
 
@@ -396,6 +397,8 @@ class RunRecorder(BaseCallbackHandler):
         elif isinstance(output, Command):
             # The tool steers the graph, so a replay has to run its code.
             self.recorded.part_of_graph.append(call.tool)
+            with never_failing():
+                self._add(call.model_copy(update={"command": _recorded_command(cast("Command[Any]", output))}))
         else:
             self._add(call.model_copy(update={"result": recorded_result(AnyResultSerializer(Any), output)}))
 
@@ -523,6 +526,25 @@ def _question_in(value: JsonValue) -> RecordedQuestion | None:
             return RecordedQuestion(value=calls, is_approval=True)
         case _:
             return RecordedQuestion(value=value)
+
+
+def _recorded_command(command: "Command[Any]") -> JsonValue:
+    """Where a command leads, and what it changes."""
+    targets: Sequence[object] = [command.goto] if isinstance(command.goto, str | Send) else command.goto
+    goto = [{each.node: _changes_in(each.arg)} if isinstance(each, Send) else each for each in targets]
+    return for_recording({"graph": command.graph, "goto": goto, "update": _changes_in(command.update)})
+
+
+def _changes_in(update: object) -> object:
+    """An update with only the texts of its new messages. A handoff passes on the whole conversation too."""
+    match cast("Mapping[str, Any]", update):
+        case {"messages": list() as messages, **others}:
+            new = new_messages(map(vars, convert_to_messages(cast("list[Any]", messages))))
+            # LangGraph counts these down from a limit that depends on how the graph is run.
+            others.pop("remaining_steps", None)
+            return others | {"messages": [message.text for message in new]}
+        case _:
+            return update
 
 
 def _reply_in(output: object) -> object:

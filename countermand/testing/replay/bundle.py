@@ -252,6 +252,11 @@ class ReplayBundle(FrozenModel):
         return {call.tool for message in self.messages for call in message.tool_calls}
 
     @property
+    def without_commands(self) -> set[str]:
+        """The tools that steer the graph, and whose ``Command`` an earlier release has not recorded."""
+        return set(self.part_of_graph) - self.tools_in_graph - {step.tool for step in self.steps}
+
+    @property
     def tools(self) -> set[str]:
         """The names of the tools that were called."""
         names = {call.tool for saga in self.sagas for call in (*saga.steps, *saga.lookups)}

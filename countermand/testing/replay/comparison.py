@@ -5,7 +5,7 @@ a call before the model that reads its result, and both before the reply.
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -35,19 +35,24 @@ _VOLATILE = "If a value changes from run to run, reset it before the test, or ma
 
 @dataclass(frozen=True)
 class MessageComparison:
-    """What a message of a ``bundle`` has caused ``then``, and ``now``. ``actual_steps`` are those of all messages."""
+    """What a message of a ``bundle`` has caused ``then``, and ``now``.
+
+    ``actual_steps`` are those of all messages. The ``undeclared`` tools may have effects, and make no steps.
+    """
 
     bundle: ReplayBundle
     then: BundledMessage
     now: BundledMessage
     actual_steps: Sequence[BundledStep]
     player: ToolResultPlayer
+    undeclared: Collection[str]
 
     def all_differences(self) -> Iterator[Finding]:
         """Yield the differences of a replay."""
         return chain(
             self._approvals(self.now, "a call asks for an approval that is not recorded"),
             self._calls(self._calls_of(self.then), self._calls_of(self.now)),
+            self._repeats(self.undeclared),
             self._approvals(self.then, "a call no longer asks for its approval"),
             self._steps(),
             self._dialogue(),
@@ -65,14 +70,16 @@ class MessageComparison:
 
     def differences_without_saga(self) -> Iterator[Finding]:
         """Yield the differences of a plain run, which has no steps and no approvals."""
-        then = self._calls_in_graph(self.then)
-        now = self._calls_in_graph(self.now)
-        writes = {step.tool for step in self.bundle.steps}
-        for call in _unmatched(then, now, self._is_same_call)[1]:
-            if call.tool in writes:
-                yield Finding(problem=f"{_title_of(call)} is called once more")
-        yield from self._calls(then, now)
+        yield from self._repeats({step.tool for step in self.bundle.steps})
+        yield from self._calls(self._calls_in_graph(self.then), self._calls_in_graph(self.now))
         yield from self._dialogue()
+
+    def _repeats(self, tools: Collection[str]) -> Iterator[Finding]:
+        """Yield a finding for each call of these tools beyond the recorded ones."""
+        _, extra = _unmatched(self._calls_in_graph(self.then), self._calls_in_graph(self.now), self._is_same_call)
+        for call in extra:
+            if call.tool in tools:
+                yield Finding(problem=f"{_title_of(call)} is called once more")
 
     def _approvals(self, message: BundledMessage, problem: str) -> Iterator[Finding]:
         """Yield a finding if this one of the two messages has an approval that the other lacks."""
@@ -89,22 +96,21 @@ class MessageComparison:
     def _calls_in_graph(self, message: BundledMessage) -> list[_Call]:
         # Say the tool ``plan_trip`` called ``search``. If ``plan_trip`` is recorded, that call is rightly missing.
         runs = self.player.real.includes_undeclared
-        return [
-            call for call in message.tool_calls if call.tool not in self._outside_graph and all(map(runs, call.inside))
-        ]
+        left_out = self._outside_graph | self.bundle.without_commands
+        return [call for call in message.tool_calls if call.tool not in left_out and all(map(runs, call.inside))]
 
     @cached_property
     def _outside_graph(self) -> set[str]:
         return {step.tool for step in self.bundle.steps} - self.bundle.tools_in_graph
 
     def _calls(self, then: Sequence[_Call], now: Sequence[_Call]) -> Iterator[Finding]:
-        """Compare calls and real results. A paused node repeats its reads, so only ``_steps`` counts calls."""
+        """Compare calls and real results. A paused node repeats its reads, so this does not count calls."""
         unexpected = [new for new in now if not any(self._is_same_call(old, new) for old in then)]
         for index, old in enumerate(then):
             made = [new for new in now if self._is_same_call(old, new)]
             if not made:
                 yield self._missing_call(old, unexpected)
-            elif self.player.real.includes(old.tool) and not any(self._is_same_result(old, new) for new in made):
+            elif self._has_run(old) and not any(self._is_same_result(old, new) for new in made):
                 repeats = sum((other.tool, other.args) == (old.tool, old.args) for other in then[:index])
                 new = made[min(repeats, len(made) - 1)]
                 diff = self._diff(_result_of(old), _result_of(new))
@@ -113,6 +119,11 @@ class MessageComparison:
             yield Finding(
                 problem=f"{_title_of(new)} is called, and is not recorded", diff=self._diff(None, _call_of(new))
             )
+
+    def _has_run(self, call: _Call) -> bool:
+        """Whether a call's code has run again. That of a handoff always does."""
+        is_handoff = isinstance(call, RecordedToolCall) and call.command is not None
+        return is_handoff or self.player.real.includes(call.tool)
 
     def _missing_call(self, old: _Call, unexpected: Sequence[_Call]) -> Finding:
         instead = min(unexpected, key=lambda new: new.tool != old.tool, default=None)
@@ -217,6 +228,8 @@ def _result_of(call: _Call) -> JsonValue:
     match call:
         case RecordedToolCall(error=RecordedError() as error):
             return {"raised": f"{error.type.rpartition('.')[2]}: {error.message}"}
+        case RecordedToolCall(command=dict() as command):
+            return {"command": command}
         case RecordedToolCall(message={"content": content}):
             # As JSON, the order of an object's fields does not matter.
             with suppress(ValueError):

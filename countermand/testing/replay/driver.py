@@ -257,7 +257,7 @@ class ReplayDriver:
     def differences(self, run: ReplayRun) -> Iterator[Finding]:
         """Yield the differences between a run's conversation and the bundle."""
         for index, (then, now) in enumerate(zip(self.bundle.messages, run.actual.messages, strict=True)):
-            comparison = MessageComparison(self.bundle, then, now, run.actual.steps, run.player)
+            comparison = MessageComparison(self.bundle, then, now, run.actual.steps, run.player, run.undeclared)
             has_last_saga = bool(then.sagas) and then.sagas[-1] is self.bundle.sagas[-1]
             if has_last_saga and self.options.ending not in {None, then.sagas[-1].state}:
                 # What follows another ending is not comparable.
@@ -355,6 +355,8 @@ class ReplayDriver:
             yield f"Not cleaned up: {write.description} may remain in your test system."
         if unseen := sorted(tools_without_change(run.real_writes)):
             yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
+        if steering := sorted(self.bundle.without_commands):
+            yield f"Not tested: the Commands of {', '.join(steering)}. --record-again adds them to the bundle."
         yield from changed_prompts(self.bundle, run.actual)
 
 

@@ -6,15 +6,18 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from typing import Any
+from typing import Annotated, Any, NotRequired
 
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain_core.language_models import FakeListChatModel
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.memory import InMemoryStore
+from langgraph.types import Command
 
 from countermand import Countermand, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
@@ -50,10 +53,10 @@ async def test_a_real_result_may_differ_only_in_ids_and_times(sagas: Countermand
     path = await recorded(sagas, graph, "A table")
     replay_bundle(graph, path, recorded=["*", "!*"])
 
-    for tool, field, value in [("book", "covers", 3), ("book", "day", "2027-01-06"), ("quote", "price", 30)]:
+    for name, field, value in [("book", "covers", 3), ("book", "day", "2027-01-06"), ("quote", "price", 30)]:
         bugs.clear()
         bugs[field] = value
-        with pytest.raises(AssertionError, match=rf"{tool}\(.*\) has another result"):
+        with pytest.raises(AssertionError, match=rf"{name}\(.*\) has another result"):
             replay_bundle(graph, path, recorded=["*", "!*"])
 
 
@@ -65,6 +68,61 @@ async def test_a_changed_prompt_gives_a_note_and_another_date_does_not(sagas: Co
 
     assert "system prompt" not in str(later)
     assert "the system prompt of the node 'model' has changed" in str(changed)
+
+
+def help_desk(sagas: Countermand, bugs: dict[str, Any], **options: Any) -> Any:  # noqa: ANN401 - a graph
+    @tool
+    def page() -> str:
+        """Page the staff."""
+        return "paged"
+
+    @tool
+    def route(call_id: Annotated[str, InjectedToolCallId]) -> Command[Any]:
+        """Choose the desk."""
+        for _ in range(bugs.get("pages", 1)):
+            page.invoke({})
+        reply = ToolMessage(bugs.get("text", "routed"), tool_call_id=call_id, id=uuid.uuid4().hex)
+        return Command(update={"desk": bugs.get("desk", "sales"), "messages": [reply]}, goto=bugs.get("goto", ()))
+
+    class State(AgentState[Any]):
+        desk: NotRequired[str]
+
+    model = ScriptedModel(steps=(ScriptStep(calls=(ScriptCall(tool="route"),)), ScriptStep(say="Hello.")))
+    return sagas.wrap(create_agent(model, [route, page], state_schema=State, checkpointer=InMemorySaver()), **options)
+
+
+@pytest.mark.parametrize("bug", [{"desk": "refunds"}, {"text": "lost"}, {"goto": "model"}], ids=str)
+async def test_a_changed_command_of_an_undeclared_tool_is_noticed(sagas: Countermand, bug: dict[str, str]) -> None:
+    bugs: dict[str, Any] = {}
+    graph = help_desk(sagas, bugs)
+    path = await recorded(sagas, graph, "Help")
+    assert "Command" not in str(replay_bundle(graph, path, recorded=["*", "!route"]))
+
+    bugs.update(bug)
+
+    with pytest.raises(AssertionError, match=r"route\(\) has another result"):
+        replay_bundle(graph, path, recorded=["*", "!route"])
+
+
+async def test_a_bundle_without_commands_passes_and_says_so(sagas: Countermand) -> None:
+    graph = help_desk(sagas, {})
+    path = await recorded(sagas, graph, "Help")
+    bundle = load_bundle(path)
+    (message,) = bundle.messages
+    calls = tuple(call for call in message.tool_calls if call.tool != "route")
+    earlier = message.model_copy(update={"tool_calls": calls})
+    bundle.model_copy(update={"messages": (earlier,)}).save(path)
+
+    assert "Not tested: the Commands of route" in str(replay_bundle(graph, path, recorded=["*", "!route"]))
+
+
+@pytest.mark.parametrize("page", ["page", "!page"])
+async def test_a_second_equal_call_of_an_undeclared_tool_is_noticed(sagas: Countermand, page: str) -> None:
+    path = await recorded(sagas, help_desk(sagas, {}), "Help")
+    replay_bundle(help_desk(sagas, {"pages": 2}, reads=["page"]), path, recorded=["*", "!route", page])
+
+    with pytest.raises(AssertionError, match=r"page\(\) is called once more"):
+        replay_bundle(help_desk(sagas, {"pages": 2}), path, recorded=["*", "!route", page])
 
 
 def guarded(sagas: Countermand, ask: Callable[[FakeListChatModel], object]) -> Any:  # noqa: ANN401 - a graph
