@@ -20,6 +20,7 @@ from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError, load_
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret
 from countermand.runtime.request_retries import RequestRetryPlugin
 from countermand.saga.audit.keys import LocalSigner
+from countermand.saga.audit.signatures import DecisionSigner
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
@@ -79,6 +80,8 @@ async def connect(
         plugins.append(_reader_plugin(tools, settings))
     if conversations is not None:
         plugins.append(SimplePlugin("countermand.Conversations", interceptors=[conversations]))
+    if approver := load_approver(settings):
+        plugins.append(SimplePlugin("countermand.Approver", interceptors=[DecisionSigner(approver)]))
 
     deadline = asyncio.get_running_loop().time() + patience
     while True:

@@ -4,6 +4,7 @@ import base64
 from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
+from temporalio.client import Client, Interceptor
 
 if TYPE_CHECKING:
     from countermand.saga.audit.chain import AuditSigner
@@ -15,9 +16,18 @@ NOT_SIGNED = "the decision is not signed by the user who started the servers: as
 """The start of the error message for a missing or wrong signature. Callers append the command to run."""
 
 
-def sign(content: bytes, signer: "AuditSigner") -> str:
-    """The signature of a decision."""
-    return base64.b64encode(signer.sign(content)).decode()
+class DecisionSigner(Interceptor):
+    """Carries the key with which a client signs its decisions. It intercepts nothing."""
+
+    def __init__(self, key: "AuditSigner") -> None:
+        self.key = key
+
+
+def sign(content: bytes, client: Client, signer: "AuditSigner | None") -> str:
+    """The signature of a decision, by default with the client's own key; empty if there is no key."""
+    interceptors = client.config(active_config=True)["interceptors"]
+    signer = signer or next((carrier.key for carrier in interceptors if isinstance(carrier, DecisionSigner)), None)
+    return base64.b64encode(signer.sign(content)).decode() if signer else ""
 
 
 def is_signed(content: bytes, signature: str, approver: str) -> bool:

@@ -342,7 +342,7 @@ async def decide_approval(
         by: The account of the person who decided.
         reason: Why. The agent sees the reason of a refusal.
         digest: The digest of the call that was reviewed; None accepts the call as it is now.
-        signer: Signs the decision, for a saga with ``SagaOptions.approver``.
+        signer: Signs it, for a saga with ``SagaOptions.approver``. A client of the embedded servers has that key.
 
     Raises:
         NotApprovable: The request is unknown or closed, or the call is not the one that was reviewed.
@@ -361,8 +361,7 @@ async def decide_approval(
     # For an unknown request the digest is empty. The decision is sent all the same, and the saga rejects it.
     current_digest = next((request.digest for request in report.pending if request.id == approval_id), "")
     decision = ApprovalDecision(id=approval_id, digest=digest or current_digest, by=by, reason=reason)
-    if signer is not None:
-        signature = sign(decision.signed_content(granted=granted), signer)
+    if signature := sign(decision.signed_content(granted=granted), client, signer):
         decision = decision.model_copy(update={"signature": signature})
     return await _send_decision(client, saga_id, decision, granted=granted)
 

@@ -83,7 +83,7 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
     Args:
         client: Connected with ``CountermandPlugin``; it needs no tools.
         completion: Which call or undo has ended, and how.
-        signer: Signs the completion, for a saga with ``SagaOptions.approver``.
+        signer: Signs it, for a saga with ``SagaOptions.approver``. A client of the embedded servers has that key.
 
     Returns:
         ``applied``: its saga has taken it. ``queued``: it is stored until the step, or a worker, is ready.
@@ -96,8 +96,8 @@ async def complete(client: Client, completion: StepCompletion, signer: AuditSign
     """
     ledger, step = await _find_step(client, completion)
     completion = completion.model_copy(update={"saga_id": ledger.segments.name.saga_id})
-    if signer is not None:
-        completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
+    if signature := sign(completion.signed_content(), client, signer):
+        completion = completion.model_copy(update={"signature": signature})
     handle = client.get_workflow_handle(_delivery_id(completion, step))
     # If this completion was delivered before, that workflow has its status. Only a failed one is started again.
     with suppress(WorkflowAlreadyStartedError):

@@ -236,7 +236,7 @@ async def decide(
         client: Connected with ``CountermandPlugin``.
         saga_id: The saga.
         decision: The decision.
-        signer: Signs the decision, for a saga with ``SagaOptions.approver``.
+        signer: Signs it, for a saga with ``SagaOptions.approver``. A client of the embedded servers has that key.
 
     Returns:
         The decision's result. Unless it is ``settled``, the step needs another decision.
@@ -278,8 +278,8 @@ async def _send_decision(
             f"no worker responds for the residuals of {saga_id_of(segment.id)}, so nothing was decided: start the "
             f"worker of task queue {segment.task_queue!r}, then decide again"
         )
-    if signer is not None:
-        decision = decision.model_copy(update={"signature": sign(decision.signed_content(held.saga.id), signer)})
+    if signature := sign(decision.signed_content(held.saga.id), client, signer):
+        decision = decision.model_copy(update={"signature": signature})
     return await if_found(handle.execute_update(DECIDE, decision, result_type=ResidualDecisionResult))
 
 

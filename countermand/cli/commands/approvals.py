@@ -11,7 +11,6 @@ from temporalio.client import Client
 from countermand.agents.batch.state import MAX_CONCURRENCY, MAX_WAITING
 from countermand.cli.options.sagas import By, checked_id, temporal_client, who_decides
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
-from countermand.runtime.client import load_approver
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import ApprovalRequest
@@ -24,7 +23,6 @@ from countermand.saga.policy.approvals import (
     review_digest,
     reviewed_among,
 )
-from countermand.settings import Settings
 
 approvals = App(name="approvals")
 Id = Annotated[str | None, Parameter(help="The approval's id, as shown by 'approvals list'.")]
@@ -131,12 +129,11 @@ async def _decide(approval: str | None, wanted: ApprovalStatus, options: Decisio
     if bool(approval) == bool(options.batch) or (options.batch and not options.digest):
         raise CommandError("name an approval, or pass --batch with the --digest of 'approvals list --batch'", USAGE)
     who = who_decides(options.by)
-    signer = load_approver(Settings())
 
     async def decide(approval_id: str, digest: str | None) -> bool:
         granted = wanted is ApprovalStatus.GRANTED
         decision = await decide_approval(
-            client, approval_id, granted=granted, by=who, reason=options.reason, digest=digest, signer=signer
+            client, approval_id, granted=granted, by=who, reason=options.reason, digest=digest
         )
         if as_json:
             print_json(decision.model_dump(mode="json"))

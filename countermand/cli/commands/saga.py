@@ -38,7 +38,7 @@ from countermand.cli.terminal.console import (
     stdout,
     with_hint,
 )
-from countermand.runtime.client import load_approver, options_of
+from countermand.runtime.client import options_of
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
@@ -494,7 +494,7 @@ async def resolve(
         for known in await all_steps(client, saga_id):
             # Fail here if a toolset is missing: a worker without it would never respond.
             tools.named(known.tool)
-        decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision, load_approver(settings)))
+        decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision))
     if json_output:
         print_json(decided.model_dump(mode="json"))
     else:
@@ -528,7 +528,7 @@ async def complete(
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error
     async with temporal_client() as client:
-        receipt = await complete_step(client, completion, load_approver(Settings()))
+        receipt = await complete_step(client, completion)
     if json_output:
         print_json({"key": key, "receipt": receipt})
     else:

@@ -23,7 +23,7 @@ from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.client import connect, load_approver, options_of
+from countermand.runtime.client import connect, options_of
 from countermand.runtime.databases import log_location, open_checkpoints
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
@@ -109,7 +109,6 @@ async def web(
             callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
             simulator=selected.open_simulator(endpoints.world_url, stack),
-            approver=load_approver(settings),
             hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
             temporal_ui=_namespace_page(endpoints),
             audit_database=settings.audit_database,

@@ -177,7 +177,6 @@ async def approve(call: RequestContext, approval: ApprovalInput) -> JsonValue:
         by=call.user.account,
         reason=approval.reason,
         digest=approval.digest,
-        signer=call.site.approver,
     )
     return as_json(closed)
 
@@ -202,7 +201,7 @@ async def resolve(call: RequestContext, resolution: ResolveResidualInput) -> Jso
         reason=resolution.reason,
         despite_probe=resolution.despite_probe,
     )
-    result = await decide(call.site.client, resolution.saga, decision, call.site.approver)
+    result = await decide(call.site.client, resolution.saga, decision)
     return {
         **as_json(result),
         "outcome": outcome_of(decision, result),

@@ -62,7 +62,7 @@ async def callback(site: SiteContext, request: Request) -> Response:
     news = {"status": "changed"} if is_hint else JSON_OBJECT.validate_json(await request.body())
     # These fields come last, so that a body can't name another step or sender.
     completion = StepCompletion.model_validate({**news, "key": key, "by": "callback", "signature": "", "saga_id": ""})
-    receipt = await complete(site.client, completion, site.approver)
+    receipt = await complete(site.client, completion)
     return JSONResponse({"receipt": receipt}, 202 if receipt == "queued" else 200)
 
 
@@ -80,7 +80,7 @@ async def stripe_webhook(site: SiteContext, request: Request) -> Response:
         # The event may be about a step of another installation that uses the same Stripe account. After an error,
         # Stripe would repeat the event for days.
         with suppress(InvalidCompletion):
-            await complete(site.client, completion, site.approver)
+            await complete(site.client, completion)
     return JSONResponse({"received": True})
 
 

@@ -8,7 +8,6 @@ from temporalio.client import Client
 
 from countermand.agents.chat.client import ChatClient
 from countermand.cache.session_feed import SessionFeed
-from countermand.saga.audit.chain import AuditSigner
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser
@@ -31,7 +30,6 @@ class SiteContext:
         url: The page's address behind a proxy.
         state_folder: The folder with the audit log.
         audit_database: Path or URL of the audit log, if it is not in the state folder.
-        approver: Signs the decisions on approvals and residuals, where sagas require it.
         temporal_ui: The URL of the namespace in Temporal's web UI, if known.
         simulator: The graph's providers, if they are simulated.
         users_answer: Whether users may answer the graph's own interrupts in their conversations.
@@ -48,7 +46,6 @@ class SiteContext:
     url: str = ""
     state_folder: Path
     audit_database: str = field(default="", repr=False)
-    approver: AuditSigner | None = None
     temporal_ui: str | None = None
     simulator: Simulator | None = None
     users_answer: bool = False

@@ -65,7 +65,6 @@ from countermand.cli.terminal.console import (
 )
 from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
-from countermand.runtime.client import load_approver
 from countermand.saga.history.load import read_report
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import AuditError, CountermandError
@@ -496,7 +495,6 @@ class ChatTerminal:
                 reason=reason,
                 by=local_user(),
                 digest=request.digest,
-                signer=load_approver(self._settings),
             )
         except NotApprovable as error:
             self._console.print(str(error), style="yellow")
