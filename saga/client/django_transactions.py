@@ -22,7 +22,8 @@ class _Transaction(NamedTuple):
             pass
 
         connection.on_commit(hook)
-        return cls(weakref.ref(hook), frozenset(filter(None, connection.savepoint_ids)))
+        savepoints: list[str | None] = connection.savepoint_ids
+        return cls(weakref.ref(hook), frozenset(filter(None, savepoints)))
 
 
 @dataclass(frozen=True)

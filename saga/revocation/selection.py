@@ -56,7 +56,8 @@ class Selection(SagaFilters):
         until: They began before this time.
         after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must be in the
             request's scope.
-        last: Only the newest of them that changed anything and is not revoked.
+        last: Only the newest of them that changed anything and is not revoked. Later ones that have only set its
+            values again are revoked with it.
         task_queue: The task queue of their application. ``Countermand.preview_revoke`` sets its own.
 
     A filter that is passed must have a value. Otherwise a missing user id would choose the sagas of all users.

@@ -538,8 +538,8 @@ def _recorded_command(command: "Command[Any]") -> JsonValue:
 def _changes_in(update: object) -> object:
     """An update with only the texts of its new messages. A handoff passes on the whole conversation too."""
     match cast("Mapping[str, Any]", update):
-        case {"messages": list() as messages, **others}:
-            new = new_messages(map(vars, convert_to_messages(cast("list[Any]", messages))))
+        case {"messages": [*messages], **others}:
+            new = new_messages(map(vars, convert_to_messages(messages)))
             # LangGraph counts these down from a limit that depends on how the graph is run.
             others.pop("remaining_steps", None)
             return others | {"messages": [message.text for message in new]}
