@@ -1,24 +1,22 @@
-"""Run the benchmarks one after the other, and write the performance page and its chart.
+"""Run the benchmarks one after the other, and write the table of the performance page.
 
 Each benchmark prints ``{"rounds": {figure: [its value in each round]}}`` with ``--json``.
 """
 
 import argparse
 import json
-import math
 import os
 import platform
 import subprocess
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from html import escape
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 
 ROOT = Path(__file__).parents[1]
-PAGE, CHART = ROOT / "docs/concepts/performance.md", ROOT / "docs/images/performance.svg"
+PAGE = ROOT / "docs/concepts/performance.md"
 RAW = ROOT / "build/benchmarks.jsonl"
 BEGIN, END = "<!-- `make bench` writes from here -->", "<!-- to here -->"
 PACKAGES = ("countermand", "temporalio", "temporalio-langgraph", "langgraph", "langchain", "fastmcp", "redis")
@@ -26,46 +24,91 @@ PACKAGES = ("countermand", "temporalio", "temporalio-langgraph", "langgraph", "l
 
 @dataclass(frozen=True)
 class Figure:
-    """A ratio that a benchmark reports: Countermand's value divided by its peer's."""
+    """A figure that a benchmark reports. Without a ``unit``, it is Countermand's value divided by its peer's.
+
+    ``floor`` is the key of the same ratio for what Temporal alone costs, without any of Countermand's code.
+    """
 
     title: str
     command: str
     key: str
     aim: float | None = None
+    unit: str = ""
+    floor: str = ""
 
     @property
     def is_rate(self) -> bool:
         """Whether more is better."""
         return "throughput" in self.key
 
-    def verdict(self, ratio: float) -> str:
-        """The aim, and whether this ratio misses it."""
+    def verdict(self, value: float) -> str:
+        """The aim, and whether this value misses it."""
         if self.aim is None:
             return ""
-        met = ratio >= self.aim if self.is_rate else ratio <= self.aim
+        met = value >= self.aim if self.is_rate else value <= self.aim
         return f"{'≥' if self.is_rate else '≤'} {self.aim:g}{'' if met else ', **missed**'}"
 
 
-FIGURES = (
-    Figure("Your own graph: latency", "own_graph.py", "p50_ratio"),
-    Figure("Your own graph: added latency, against DBOS", "own_graph.py", "added_vs_dbos", 1),
-    Figure("The same with 3 writes", "own_graph.py --writes 3", "added_vs_dbos", 1.6),
-    Figure("The same with a 300 ms model", "own_graph.py --model-ms 300", "added_vs_dbos"),
-    Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio"),
-    Figure("Step 500 of a saga: latency", "long_saga.py", "step_ratio", 1.2),
-    Figure("Guarding your own graph: time at the start", "startup.py", "import_ratio", 0.5),
-    Figure("A plan: latency", "saga.py", "p50_ratio"),
-    Figure("A plan: throughput", "saga.py", "throughput_ratio"),
-    Figure("A batch, instant model: throughput", "batch.py", "throughput_ratio", 0.7),
-    Figure("A batch, 500 ms model: throughput", "batch.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95),
-    Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
-    Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.3),
-    Figure("Locks on separate keys: throughput", "contention.py", "locked_throughput_ratio", 0.7),
-    Figure("A free lock: latency", "contention.py", "lock_ratio", 1),
-    Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
-)
+def _operation(title: str, key: str) -> tuple[Figure, Figure]:
+    usual = Figure(title, "operations.py", f"{key}_usual_s", unit="s")
+    return usual, Figure("The same at ten times the size", "operations.py", f"{key}_tenfold_s", unit="s")
 
-Results = dict[Figure, list[float]]
+
+def _own_graph(title: str, key: str, aim: float | None = None, options: str = "") -> Figure:
+    return Figure(title, f"own_graph.py {options}".strip(), key, aim, floor=f"floor_{key}")
+
+
+SECTIONS = {
+    "Your own graph": (
+        _own_graph("Latency", "p50_ratio", 0.45),
+        _own_graph("Throughput", "throughput_ratio", 1.5),
+        _own_graph("Added latency, against DBOS", "added_vs_dbos", 1.15),
+        _own_graph("The same with 3 writes", "added_vs_dbos", 1.5, "--writes 3"),
+        _own_graph("The same with a 300 ms model", "added_vs_dbos", options="--model-ms 300"),
+        Figure("Time at the start", "startup.py", "import_ratio", 0.5),
+    ),
+    "Large inputs": (
+        Figure("Step 500 of a saga: latency", "long_saga.py", "step_ratio", 1.2),
+        Figure("Turn 650 of a chat: growth of processor time", "long_conversation.py", "growth_ratio", 1),
+        Figure("An argument of 240 kB: processor time", "large_argument.py", "accepted_cpu_ratio", 2),
+        Figure("Refusing one of 5 MB: processor time", "large_argument.py", "refused_cpu_ratio", 2),
+        Figure("The first of 100,000 lines starts after", "large_batch.py", "first_line_s", 3, unit="s"),
+        Figure("Its command's memory", "large_batch.py", "peak_mb", unit="MB"),
+        Figure("That memory, against 10,000 lines", "large_batch.py", "memory_ratio", 1.1),
+        Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
+    ),
+    "Batches, plans and locks": (
+        Figure("A batch, instant model: throughput", "batch.py", "throughput_ratio", 0.75),
+        Figure(
+            "A batch, 500 ms model: throughput", "batch.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95
+        ),
+        Figure("A plan: latency", "saga.py", "p50_ratio"),
+        Figure("A plan: throughput", "saga.py", "throughput_ratio"),
+        Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
+        Figure("Locks on separate keys: throughput", "contention.py", "locked_throughput_ratio", 0.7),
+        Figure("A free lock: latency", "contention.py", "lock_ratio", 1),
+    ),
+    "Commands and MCP": (
+        Figure("`saga list`", "commands.py", "saga_list_ratio", 3),
+        Figure("`saga show`", "commands.py", "saga_show_ratio", 3),
+        Figure("`batch status`", "commands.py", "batch_status_ratio", 3),
+        Figure("`batch run --help`", "commands.py", "batch_run_help_ratio", 1),
+        Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.15),
+    ),
+    "Operations": (
+        *_operation("The page's lists, with 20 sagas", "lists"),
+        *_operation("A revocation's preview of 20 sagas", "preview"),
+        *_operation("`batch report` of 20 lines", "batch_export"),
+        *_operation("`audit export` of 200 sagas", "audit_export"),
+        *_operation("`audit verify` of 200 sagas", "audit_verify"),
+        *_operation("A replay with 3 writes", "replay"),
+        *_operation("`countermand check` with 1 write and 1 kind of fault", "check"),
+    ),
+}
+FIGURES = [figure for figures in SECTIONS.values() for figure in figures]
+
+Results = dict[Figure, dict[str, list[float]]]
+"""For each figure, the rounds of everything that its benchmark has reported."""
 
 
 def measure(options: list[str], *, resume: bool) -> Results:
@@ -82,46 +125,35 @@ def measure(options: list[str], *, resume: bool) -> Results:
             printed = json.loads(subprocess.check_output(program, cwd=ROOT))  # noqa: S603 - our own scripts
             print(json.dumps({"command": command, **printed}), file=raw, flush=True)
             rounds[command] = printed["rounds"]
-    return {figure: rounds[command][figure.key] for figure, command in commands.items()}
+    return {figure: rounds[command] for figure, command in commands.items()}
+
+
+def row(figure: Figure, rounds: dict[str, list[float]]) -> str:
+    """A figure as a row of the table."""
+    values = rounds[figure.key]
+    digits = 0 if figure.unit == "MB" else 2
+    cells = (
+        figure.title,
+        f"**{median(values):.{digits}f}** {figure.unit}".strip(),
+        f"{min(values):.{digits}f} to {max(values):.{digits}f}",
+        figure.verdict(median(values)),
+        f"{median(rounds[figure.floor]):.2f}" if figure.floor else "",
+        f"`{figure.command}`",
+    )
+    return f"| {' | '.join(cells)} |"
 
 
 def table(results: Results) -> str:
     """The results as Markdown."""
-    rows = (
-        f"| {figure.title} | **{median(ratios):.2f}** | {min(ratios):.2f} to {max(ratios):.2f} "
-        f"| {figure.verdict(median(ratios))} | `{figure.command}` |"
-        for figure, ratios in results.items()
-    )
-    return "\n".join(
-        ["| | ratio | range of the rounds | aim | `benchmarks/` |", "| --- | ---: | --- | --- | --- |", *rows]
-    )
-
-
-def chart(results: Results) -> str:
-    """The results as SVG: each figure's speed relative to its peer, on a logarithmic axis."""
-
-    def x(speed: float) -> int:
-        return round(580 + 95 * math.log2(min(max(speed, 0.25), 4)))
-
-    height = 26 * len(results) + 44
-    shapes = [
-        f'<path d="M{x(speed)} 28V{height - 8}" stroke="{"#555" if speed == 1 else "#ddd"}"/>'
-        f'<text x="{x(speed)}" y="20" text-anchor="middle">{label}</text>'
-        for speed, label in ((0.25, "a quarter"), (0.5, "half"), (1, "peer's speed"), (2, "twice"), (4, "4 times"))
-    ]
-    for row, (figure, ratios) in enumerate(results.items()):
-        speeds, y = [ratio if figure.is_rate else 1 / ratio for ratio in ratios], 46 + 26 * row
-        shapes.append(
-            f'<text x="12" y="{y + 4}">{escape(figure.title)}</text>'
-            f'<path d="M{x(min(speeds))} {y}H{x(max(speeds))}" stroke="#9db8dd" stroke-width="4"/>'
-            f'<circle cx="{x(median(speeds))}" cy="{y}" r="5" fill="#1f4e96"/>'
-        )
-    frame = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 810 {height}" style="font: 13px sans-serif">'
-    return "\n".join([frame, '<rect width="100%" height="100%" fill="#fff"/>', *shapes, "</svg>\n"])
+    lines = ["| | median | rounds | aim | Temporal alone | `benchmarks/` |", "| --- | ---: | --- | --- | ---: | --- |"]
+    for section, figures in SECTIONS.items():
+        lines.append(f"| **{section}** | | | | | |")
+        lines += (row(figure, results[figure]) for figure in figures)
+    return "\n".join(lines)
 
 
 def publish(results: Results, options: list[str]) -> None:
-    """Write the chart, and replace the generated part of the page."""
+    """Replace the generated part of the page."""
     conditions = (
         f"From one run of `{' '.join(['benchmarks/report.py', *options])}` on {datetime.now(UTC):%Y-%m-%d}: "
         f"{platform.system()}, {os.cpu_count()} cores, Python {platform.python_version()},\n"
@@ -129,7 +161,6 @@ def publish(results: Results, options: list[str]) -> None:
     )
     before, _, rest = PAGE.read_text("utf-8").partition(BEGIN)
     PAGE.write_text(f"{before}{BEGIN}\n\n{table(results)}\n\n{conditions}.\n\n{END}{rest.partition(END)[2]}", "utf-8")
-    CHART.write_text(chart(results), "utf-8")
 
 
 def main() -> None:
