@@ -6,7 +6,8 @@ terminates an order after its card was charged. Temporal then lists a closed wor
 
 Each worker of the janitor's task queue sweeps the recently closed workflows every few seconds. That only reads from
 Temporal, which Temporal Cloud does not bill. A Temporal Schedule names that queue, can be paused, and starts a full
-sweep every few minutes. A sweep also reports stuck workflows, and deletes expired records.
+sweep every few minutes. A sweep also reports stuck workflows, gives up on sagas that no longer replay, and deletes
+expired records.
 """
 
 import asyncio
@@ -48,7 +49,7 @@ from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import append_id, saga_id_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.types import FrozenModel, SagaOptions
-from countermand.saga.recovery.stuck import read_backlog, stuck_workflows
+from countermand.saga.recovery.stuck import give_up_on_stuck_sagas, read_backlog, stuck_workflows
 from countermand.saga.recovery.terminated_saga import recover_located
 
 _logger = logging.getLogger("countermand")
@@ -169,6 +170,8 @@ async def sweep_activity(request: SweepInput) -> SweepResult:
 
 async def _sweep_and_report(client: Client, request: SweepInput) -> SweepResult:
     swept = await sweep(client, request)
+    if swept.stuck and request.since is None:
+        await give_up_on_stuck_sagas(client)
     await _maintain_records(client)
     await _publish_gauges(client, swept)
     for alert in (*swept.problems, *swept.stuck):

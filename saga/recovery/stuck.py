@@ -3,12 +3,12 @@
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from itertools import chain
+from itertools import chain, takewhile
 
 from pydantic import Field
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType, PendingActivityState, WorkflowTaskFailedCause
-from temporalio.api.history.v1 import WorkflowTaskFailedEventAttributes
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverseRequest
 from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.client import WorkflowExecution as Listed
@@ -16,7 +16,7 @@ from temporalio.client import WorkflowExecution as Listed
 from countermand.saga.history.extract import failure_message
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import closed_sagas_of, describe_workflow
-from countermand.saga.history.temporal_queries import bounded_gather, quoted
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, quoted
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import ToolError, ToolMissing
@@ -35,6 +35,9 @@ STUCK_AT_ATTEMPT = 3
 GRACE_PERIOD = timedelta(seconds=30)
 """How long a workflow may run before it is examined, and how long its task may wait for a worker."""
 
+GIVE_UP_AFTER = timedelta(hours=1)
+"""How long a saga's history may fail to replay before the janitor undoes the saga: time to take back a bad release."""
+
 _DELIVERIES = (AUDIT, NOTIFY)
 """Id prefixes of workflows that count as stuck while their activity fails.
 
@@ -52,6 +55,9 @@ WORKFLOW_TYPES = (
     "StoredData",
 )
 """All of Countermand's workflow types. A full check examines these, and the user's own workflows that are sagas."""
+
+_SAGA_TYPES = ("ApplicationSaga", "GraphTurn", SETTLE_TYPE)
+"""The workflows that are nothing but a saga. A user's own may have other work, so only its owner may terminate it."""
 
 _LAST_EVENTS = 20
 
@@ -195,12 +201,27 @@ async def _why_undelivered(client: Client, execution: WorkflowExecutionDescripti
     return None
 
 
+async def give_up_on_stuck_sagas(client: Client, after: timedelta = GIVE_UP_AFTER) -> None:
+    """Terminate the workflows of sagas that have not replayed for some time. A sweep settles them from their ledgers.
+
+    A fault of Temporal's SDK can leave such a history, and no release would ever run that workflow again.
+    """
+    for stuck in await stuck_workflows(client, grace_period=after):
+        is_lost = stuck.cause is StuckCause.NONDETERMINISM and stuck.type in _SAGA_TYPES
+        if is_lost and (execution := await describe_workflow(client, stuck.id)):
+            failures = await _last_failures(client, execution)
+            if failures and failures[-1].event_time.ToDatetime(UTC) + after <= datetime.now(UTC):
+                handle = client.get_workflow_handle(execution.id, run_id=execution.run_id)
+                await if_found(handle.terminate(reason="its history does not replay"))
+
+
 async def _diagnose_failing_task(client: Client, execution: Listed) -> tuple[StuckCause, str]:
     """Diagnose a failing workflow task from the last failure in the history. Temporal records no repeats of it."""
-    failed = await _last_failure(client, execution)
-    if failed is None:
+    failures = await _last_failures(client, execution)
+    if not failures:
         return StuckCause.OTHER, "its workflow tasks time out: is its worker overloaded?"
 
+    failed = failures[0].workflow_task_failed_event_attributes
     message = await failure_message(client.data_converter, failed.failure)
     why = " ".join(message.split())
     error_type = failed.failure.application_failure_info.type
@@ -213,8 +234,8 @@ async def _diagnose_failing_task(client: Client, execution: Listed) -> tuple[Stu
     return StuckCause.OTHER, why
 
 
-async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailedEventAttributes | None:
-    """Return the newest failure of a workflow task among a workflow's last events, if there is one."""
+async def _last_failures(client: Client, execution: Listed) -> list[HistoryEvent]:
+    """Return the failures of workflow tasks among a workflow's last events, since one has completed; newest first."""
     response = await client.workflow_service.get_workflow_execution_history_reverse(
         GetWorkflowExecutionHistoryReverseRequest(
             namespace=client.namespace,
@@ -222,10 +243,10 @@ async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailed
             maximum_page_size=_LAST_EVENTS,
         )
     )
-    for event in response.history.events:
-        if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED:
-            return event.workflow_task_failed_event_attributes
-    return None
+    since_progress = takewhile(
+        lambda event: event.event_type != EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED, response.history.events
+    )
+    return [event for event in since_progress if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED]
 
 
 # Counts the work that sagas have left unfinished, for ``doctor``, the metrics and the page.

@@ -1,15 +1,28 @@
+import uuid
 from datetime import timedelta
+from pathlib import Path
 
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import interrupt
 from temporalio import workflow
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.common import RawValue
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from countermand import SagaReport, SagaState
+from countermand import Countermand, SagaReport, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, StuckCause, StuckWorkflow, stuck_workflows
+from countermand.saga.recovery.janitor import SweepInput, sweep
+from countermand.saga.recovery.stuck import (
+    STUCK_AT_ATTEMPT,
+    StuckCause,
+    StuckWorkflow,
+    give_up_on_stuck_sagas,
+    stuck_workflows,
+)
 from countermand.testing.servers import until
+from tests.support.own_graphs import GO, THREAD, Desk, chain, settings_for
 from tests.support.plans import Plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
@@ -25,12 +38,21 @@ class BrokenRelease:
         raise RuntimeError(f"a bug in a new release, hit by a plan of {len(plan.steps)} steps")
 
 
-async def stuck_as(env: DemoEnv, workflow_id: str) -> StuckWorkflow:
+@workflow.defn(name="ApplicationSaga")
+class Diverging:
+    """It gives other commands than a saga's history has."""
+
+    @workflow.run
+    async def run(self, _given: RawValue) -> None:
+        await workflow.sleep(1)
+
+
+async def stuck_as(client: Client, workflow_id: str) -> StuckWorkflow:
     """Why a workflow is stuck, once its task has failed often enough."""
     found: list[StuckWorkflow] = []
 
     async def reported() -> bool:
-        stuck = await stuck_workflows(env.client, grace_period=timedelta(0))
+        stuck = await stuck_workflows(client, grace_period=timedelta(0))
         found[:] = [one for one in stuck if one.id == workflow_id and one.cause is not StuckCause.NO_WORKER]
         return bool(found)
 
@@ -58,7 +80,7 @@ async def test_a_saga_whose_workflow_task_keeps_failing_is_reported_and_resumes_
     )
 
     async with broken:
-        stuck = await stuck_as(saga_env, handle.id)
+        stuck = await stuck_as(saga_env.client, handle.id)
     async with build_worker(released.client, task_queue=released.task_queue):
         report = await handle.result()
 
@@ -66,3 +88,34 @@ async def test_a_saga_whose_workflow_task_keeps_failing_is_reported_and_resumes_
     assert "a bug in a new release" in stuck.line
     assert report.state is SagaState.COMMITTED
     assert handle.id not in {one.id for one in await stuck_workflows(saga_env.client, grace_period=timedelta(0))}
+
+
+async def test_a_saga_whose_history_does_not_replay_is_undone_without_a_person(
+    temporal_local: Client, tmp_path: Path
+) -> None:
+    desk = Desk()
+    name = uuid.uuid4().hex
+    settings = settings_for(temporal_local, tmp_path)
+    graph = chain(lambda _: desk.book("flight") and None, lambda _: interrupt("Go on?"), checkpointer=InMemorySaver())
+    async with Countermand(desk.book, name=name, settings=settings) as sagas:
+        saga_id = (await sagas.wrap(graph, on_interrupt="hold").ainvoke(GO, THREAD)).report.id
+        config = (await sagas.client()).config()
+    client = Client(**{**config, "plugins": []})
+    handle = client.get_workflow_handle(saga_id)
+    queue = (await handle.describe()).task_queue
+
+    async with Worker(client, task_queue=queue, workflows=[Diverging], workflow_runner=UnsandboxedWorkflowRunner()):
+        await handle.signal("anything")
+        assert (await stuck_as(client, saga_id)).cause is StuckCause.NONDETERMINISM
+        await give_up_on_stuck_sagas(client)
+        assert (await handle.describe()).status is WorkflowExecutionStatus.RUNNING
+        await give_up_on_stuck_sagas(client, after=timedelta())
+
+    async with Countermand(desk.book, name=name, settings=settings) as sagas:
+
+        async def is_undone() -> bool:
+            await sweep(await sagas.client(), SweepInput(saga_id=saga_id))
+            return (await sagas.areport(saga_id)).state is SagaState.COMPENSATED
+
+        await until(is_undone)
+    assert (desk.made, desk.booked) == (["flight"], [])
