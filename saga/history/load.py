@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, timedelta
 
+from pydantic import AliasChoices, BaseModel, Field
 from temporalio.client import (
     Client,
     WorkflowExecution,
@@ -21,7 +22,7 @@ from temporalio.service import RPCError
 
 from countermand.saga.history.extract import decode, events_in, sealed
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6, UNDO_SAGA, StoredHandover
-from countermand.saga.history.runs import inherited_options
+from countermand.saga.history.runs import APPLICATION_WORKFLOWS, inherited_options
 from countermand.saga.history.segments import (
     COMPLETED,
     CUT_OFF,
@@ -181,6 +182,12 @@ async def _events_of_segment(
 # What only a writer knows, such as what it waits for.
 
 
+class _Result(BaseModel):
+    """The report in the result of one of our workflows. The results' own classes belong to higher layers."""
+
+    saga: SagaReport = Field(validation_alias=AliasChoices("saga", "report"))
+
+
 async def current_report(client: Client, ledger: Ledger) -> SagaReport:
     """The report of a saga's writer, or that of its ledger if no worker responds."""
     return await writers_report(client, ledger.segments) or ledger.report()
@@ -191,13 +198,14 @@ async def writers_report(client: Client, segments: Segments) -> SagaReport | Non
     writer = segments.writer
     if writer is None:
         return None
-    if not segments.later:
+    if writer.status is COMPLETED and writer.workflow_type in {*APPLICATION_WORKFLOWS, SETTLE_TYPE}:
+        # A query would wait for a worker, and make that replay the history.
+        handle = client.get_workflow_handle(writer.id, run_id=writer.run_id, result_type=_Result)
+        report = (await handle.result()).saga
+    elif not segments.later:
         report = await read_report(client, writer.id, run_id=writer.run_id)
     elif writer.workflow_type != SETTLE_TYPE:
         return None
-    elif writer.status is COMPLETED:
-        handle = client.get_workflow_handle(writer.id, run_id=writer.run_id, result_type=ResidualsReport)
-        report = (await handle.result()).saga
     else:
         held = await read_residuals(client, writer)
         report = held and held.saga

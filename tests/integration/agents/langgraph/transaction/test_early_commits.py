@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 from temporalio.client import Client
+from temporalio.common import RawValue
 
 from countermand import Countermand, SagaState
+from countermand.saga.history.load import writers_report
+from countermand.saga.history.segments import locate
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.testing import until
 from tests.support.audit.audited_sagas import entries_of, in_the_log
@@ -54,3 +57,14 @@ async def test_an_application_that_exits_after_its_commit_has_logged_it(
         report = (await sagas.wrap(desk.agent("book:a")).ainvoke(GO)).report
 
     assert entries_of(tmp_path, report.id)[-1].kind == "close"
+
+
+async def test_the_report_of_a_saga_that_has_ended_needs_no_worker(
+    temporal_local: Client, tmp_path: Path, desk: Desk
+) -> None:
+    async with Countermand(name=uuid.uuid4().hex, settings=settings_for(temporal_local, tmp_path)) as sagas:
+        report = (await sagas.wrap(desk.agent("book:a")).ainvoke(GO)).report
+        client = await sagas.client()
+        await client.get_workflow_handle(report.id, result_type=RawValue).result()
+
+    assert await writers_report(client, await locate(client, report.id)) == report
