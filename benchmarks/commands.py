@@ -14,7 +14,16 @@ from project import COUNTERMAND, Rounds, main, run, run_batch
 LINES = 50
 """The sagas that one page of ``saga list`` shows."""
 
-PEERS = {"saga_list": "import", "saga_show": "import", "batch_status": "import", "batch_run_help": "help"}
+PEERS = {
+    "saga_list": "import",
+    "saga_show": "import",
+    "batch_status": "import",
+    "batch_run_help": "help",
+    "floor": "import",
+}
+
+LIBRARIES = "import gc; gc.disable(); import temporalio.client, sqlalchemy.orm, pydantic_settings, cyclopts, rich.table"
+"""The floor: what a command that reads has to import besides our own code."""
 
 
 def seconds_of(command: tuple[str, ...]) -> float:
@@ -28,6 +37,7 @@ def measure(quick: bool) -> Rounds:
     saga = json.loads(run(*COUNTERMAND, "saga", "list", "--json"))[0]["id"]
     commands = {
         "import": (sys.executable, "-c", "import temporalio.client"),
+        "floor": (sys.executable, "-c", f"{LIBRARIES}; import os; os._exit(0)"),
         "saga_list": (*COUNTERMAND, "saga", "list"),
         "saga_show": (*COUNTERMAND, "saga", "show", saga),
         "batch_status": (*COUNTERMAND, "batch", "status", "orders"),

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Annotated
@@ -166,20 +167,28 @@ async def empty() -> None:
     """Do nothing: the cost of FastMCP and its transport."""
 
 
-def serve(redis_url: str, listener: socket.socket) -> None:
+def serve(redis_url: str, listener: socket.socket, kib: int) -> None:
     """Run the MCP server, in a separate process."""
+    answer = conversation(kib).model_dump(mode="json")
+
+    async def constant() -> dict[str, object]:
+        """Return a context from memory: the floor of ``get_context``."""
+        return answer
 
     async def until_stopped() -> None:
         # As in ``cache serve``, a slow Redis is no miss.
         async with RedisConnection(redis_url, ConnectionOptions(budget=1)) as connection:
             server = create_server(NoWorkflow(), ContextCache(connection), SessionFeed(connection))
             server.tool(empty)
+            server.tool(constant)
             access = AccessControl(
                 {token_hash(TOKEN): AuthenticatedUser(name="benchmark", role=UserRole.VIEWER)},
                 RequestQuotas(per_minute=10**6),
             )
             async with serve_app(
-                http_config(server, access, {**TOOL_RULES, "empty": Permission.INSPECT}),
+                http_config(
+                    server, access, {**TOOL_RULES, "empty": Permission.INSPECT, "constant": Permission.INSPECT}
+                ),
                 listener,
             ):
                 await asyncio.Event().wait()
@@ -188,15 +197,15 @@ def serve(redis_url: str, listener: socket.socket) -> None:
 
 
 async def measure_mcp(connection: RedisConnection, redis_url: str, kib: int, count: int) -> list[Row]:
-    """Measure ``get_context`` and an empty tool in turns over HTTP, from a server in a separate process."""
+    """Measure ``get_context``, its floor and an empty tool in turns over HTTP, from a server in a separate process."""
     context = conversation(kib)
     await ContextCache(connection).put(context.ref, context)
     listener = listen()
-    process = multiprocessing.get_context("spawn").Process(target=serve, args=(redis_url, listener))
+    process = multiprocessing.get_context("spawn").Process(target=serve, args=(redis_url, listener, kib))
     process.start()
     try:
         async with Client(f"{url_of(listener)}/mcp", auth=BearerAuth(TOKEN)) as client:
-            calls = {"get_context": {"session": context.session}, "empty": None}
+            calls = {"get_context": {"session": context.session}, "constant": None, "empty": None}
             return [
                 await measure(f"{tool} (MCP)", kib, 1, count, partial(client.call_tool, tool, arguments))
                 for _ in range(5)
@@ -239,10 +248,10 @@ async def run(count: int, mcp_kib: int) -> list[Row]:
     return rows
 
 
-def mcp_ratios(rows: list[Row]) -> list[float]:
-    """The p50 of ``get_context`` over that of the empty tool, for each round."""
-    times = [row.p50 for row in rows if row.operation.endswith("(MCP)")]
-    return [context / floor for context, floor in zip(times[::2], times[1::2], strict=True)]
+def mcp_ratios(rows: list[Row], tool: str = "get_context") -> list[float]:
+    """The p50 of a tool over that of the empty one, for each round."""
+    times, empty_times = ([row.p50 for row in rows if row.operation == f"{name} (MCP)"] for name in (tool, "empty"))
+    return [*map(truediv, times, empty_times)]
 
 
 def targets(rows: list[Row]) -> list[Target]:
@@ -276,7 +285,7 @@ def main(*, quick: bool = False, mcp_kib: int = 4, as_json: Annotated[bool, Para
                 {
                     "rows": [asdict(row) for row in rows],
                     "targets": [asdict(t) | {"met": t.met} for t in judged],
-                    "rounds": {"mcp_p50_ratio": mcp_ratios(rows)},
+                    "rounds": {"mcp_p50_ratio": mcp_ratios(rows), "floor_ratio": mcp_ratios(rows, "constant")},
                 }
             )
         )

@@ -66,18 +66,19 @@ def worker(client: Client) -> Worker:
     )
 
 
+async def send(client: Client, saga_id: str, call: State) -> State:
+    """Make a write, and start its saga if that is the first."""
+    start = WithStartWorkflowOperation(
+        BareSaga.run, id=saga_id, task_queue=_QUEUE, id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING
+    )
+    return await client.execute_update_with_start_workflow(BareSaga.call, call, start_workflow_operation=start)
+
+
 def runner(client: Client, saver: BaseCheckpointSaver[Any]) -> Callable[[], Awaitable[object]]:
     async def tools(state: State, config: RunnableConfig) -> State:
         if state["messages"][-1]["call"] != book.name:
             return await use_tool(state)
-        start = WithStartWorkflowOperation(
-            BareSaga.run,
-            id=config.get("configurable", {})["thread_id"],
-            task_queue=_QUEUE,
-            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-        )
-        call: State = {"messages": state["messages"][-1:]}
-        return await client.execute_update_with_start_workflow(BareSaga.call, call, start_workflow_operation=start)
+        return await send(client, config.get("configurable", {})["thread_id"], {"messages": state["messages"][-1:]})
 
     graph = build(think, tools).compile(checkpointer=saver)
 

@@ -26,7 +26,7 @@ PACKAGES = ("countermand", "temporalio", "temporalio-langgraph", "langgraph", "l
 class Figure:
     """A figure that a benchmark reports. Without a ``unit``, it is Countermand's value divided by its peer's.
 
-    ``floor`` is the key of the same ratio for what Temporal alone costs, without any of Countermand's code.
+    ``floor`` is the key of the same ratio for the libraries alone, without any of Countermand's code.
     """
 
     title: str
@@ -70,6 +70,7 @@ SECTIONS = {
     "Large inputs": (
         Figure("Step 500 of a saga: latency", "long_saga.py", "step_ratio", 1.2),
         Figure("Turn 650 of a chat: growth of processor time", "long_conversation.py", "growth_ratio", 1),
+        Figure("The same in milliseconds, not as a factor", "long_conversation.py", "added_ratio", 1),
         Figure("An argument of 240 kB: processor time", "large_argument.py", "accepted_cpu_ratio", 2),
         Figure("Refusing one of 5 MB: processor time", "large_argument.py", "refused_cpu_ratio", 2),
         Figure("The first of 100,000 lines starts after", "large_batch.py", "first_line_s", 3, unit="s"),
@@ -89,11 +90,11 @@ SECTIONS = {
         Figure("A free lock: latency", "contention.py", "lock_ratio", 1),
     ),
     "Commands and MCP": (
-        Figure("`saga list`", "commands.py", "saga_list_ratio", 3),
-        Figure("`saga show`", "commands.py", "saga_show_ratio", 3),
-        Figure("`batch status`", "commands.py", "batch_status_ratio", 3),
+        Figure("`saga list`", "commands.py", "saga_list_ratio", 3, floor="floor_ratio"),
+        Figure("`saga show`", "commands.py", "saga_show_ratio", 3, floor="floor_ratio"),
+        Figure("`batch status`", "commands.py", "batch_status_ratio", 3, floor="floor_ratio"),
         Figure("`batch run --help`", "commands.py", "batch_run_help_ratio", 1),
-        Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.15),
+        Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.15, floor="floor_ratio"),
     ),
     "Operations": (
         *_operation("The page's lists, with 20 sagas", "lists"),
@@ -145,7 +146,7 @@ def row(figure: Figure, rounds: dict[str, list[float]]) -> str:
 
 def table(results: Results) -> str:
     """The results as Markdown."""
-    lines = ["| | median | rounds | aim | Temporal alone | `benchmarks/` |", "| --- | ---: | --- | --- | ---: | --- |"]
+    lines = ["| | median | rounds | aim | floor | `benchmarks/` |", "| --- | ---: | --- | --- | ---: | --- |"]
     for section, figures in SECTIONS.items():
         lines.append(f"| **{section}** | | | | | |")
         lines += (row(figure, results[figure]) for figure in figures)

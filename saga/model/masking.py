@@ -144,7 +144,7 @@ def masked_start(text: str, length: int, name: str = "") -> str:
     """
     if _ENDS_WITH_NAME.search(name):
         return SECRET
-    searched = 2 * (length + _LOOKAHEAD)
+    searched = length + _LOOKAHEAD
     start = masked(text[:searched])
     while searched < len(text) and _may_show_part_of_secret(start, length):
         searched *= 2
