@@ -1,9 +1,8 @@
 """The cost of a chat turn: CPU time, latency, billable actions, exchanges with the database, and what it stores.
 
 A served agent answers each message with 1 kB, without a tool call or after one write. The worker and the client share
-this process. ``--against`` runs this file in turns with the Python of another checkout, so it must work with 0.5 too.
-``--database`` puts PostgreSQL behind a proxy that delays each answer. The turns of two workers then alternate, of
-which only one can reach Redis.
+this process. ``--database`` puts PostgreSQL behind a proxy that delays each answer. The turns of two workers then
+alternate, of which only one can reach Redis.
 """
 
 import argparse
@@ -12,8 +11,6 @@ import json
 import os
 import secrets
 import socket
-import subprocess
-import sys
 import tempfile
 import time
 from contextlib import AsyncExitStack
@@ -222,30 +219,6 @@ async def measure(folder: Path, options: argparse.Namespace) -> Figures:
         return figures | await meter.idle_day(timedelta(seconds=options.idle_seconds))
 
 
-def paired(other_python: str, rounds: int) -> dict[str, list[Figures]]:
-    """Run this command with each Python, one at a time. They take turns at going first."""
-    sides = [("this", sys.executable), ("other", other_python)]
-    measured: dict[str, list[Figures]] = {"this": [], "other": []}
-    for _ in range(rounds):
-        for side, python in sides:
-            # In this checkout's folder, ``python -m`` would start this checkout's worker for both sides.
-            command = [Path(python).absolute(), __file__, *sys.argv[1:], "--against=", "--json"]
-            printed = subprocess.check_output(command, cwd=Path(__file__).parent)  # noqa: S603 - this script
-            measured[side].append(json.loads(printed))
-        sides.reverse()
-    return measured
-
-
-def comparison(this: list[Figures], other: list[Figures]) -> str:
-    """A table of each figure's medians, and its ratio in each round."""
-    lines = [f"{'':72}{'this':>10}{'other':>10}  ratios"]
-    for name in sorted(this[0] | other[0]):
-        ours, theirs = ([figures.get(name, 0) for figures in side] for side in (this, other))
-        ratios = " ".join(f"{our / their:.2f}" for our, their in zip(ours, theirs, strict=True) if their)
-        lines.append(f"{name:72}{median(ours):>10,.0f}{median(theirs):>10,.0f}  {ratios}")
-    return "\n".join(lines)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--turns", type=int, default=100, help="the length of a conversation")
@@ -253,17 +226,11 @@ def main() -> None:
     parser.add_argument("--actions", action="store_true", help="count billable actions instead")
     parser.add_argument("--model-seconds", type=float, default=10, help="how long the slow model of --actions takes")
     parser.add_argument("--idle-seconds", type=float, default=15, help="how long --actions watches an idle deployment")
-    parser.add_argument("--against", metavar="PYTHON", help="the Python of another checkout, to compare with")
-    parser.add_argument("--rounds", type=int, default=1, help="how often --against runs each side")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    if options.against:
-        results = paired(options.against, options.rounds)
-        table = comparison(**results)
-    else:
-        with tempfile.TemporaryDirectory() as folder:
-            results = asyncio.run(measure(Path(folder), options))
-        table = "\n".join(f"{name:72}{value:>10,.0f}" for name, value in results.items())
+    with tempfile.TemporaryDirectory() as folder:
+        results = asyncio.run(measure(Path(folder), options))
+    table = "\n".join(f"{name:72}{value:>10,.0f}" for name, value in results.items())
     print(json.dumps(results) if options.json else table)
 
 
