@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
-from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Annotated
@@ -251,7 +250,7 @@ async def run(count: int, mcp_kib: int) -> list[Row]:
 def mcp_ratios(rows: list[Row], tool: str = "get_context") -> list[float]:
     """The p50 of a tool over that of the empty one, for each round."""
     times, empty_times = ([row.p50 for row in rows if row.operation == f"{name} (MCP)"] for name in (tool, "empty"))
-    return [*map(truediv, times, empty_times)]
+    return [own / of_empty for own, of_empty in zip(times, empty_times, strict=True)]
 
 
 def targets(rows: list[Row]) -> list[Target]:

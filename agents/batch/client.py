@@ -157,7 +157,7 @@ async def start(
         batch = StoredBatch.new(client, BatchState(id=batch_id, settings=settings, task_queue=task_queue))
         items = ()
     if settings.principal.stored.tenant != batch.state.settings.principal.stored.tenant:
-        raise BatchConflict(f"batch {batch_id!r} belongs to another tenant: pass its --tenant, or another --batch")
+        raise BatchConflict(f"batch {batch_id!r} belongs to another tenant: resume it, or choose another --batch")
     run = await _run_unless_restored(batch)
 
     # A batch without a running workflow still counts as active if another client is just about to start that.

@@ -67,7 +67,7 @@ class CallerThread:
             self._callbacks.discard(job)
 
 
-class CallOrigin(NamedTuple):
+class CallingThread(NamedTuple):
     """The thread that has made a call, and the database transactions that it was in."""
 
     thread: CallerThread
@@ -93,16 +93,16 @@ class CallerThreads:
     def __init__(self) -> None:
         self._threads = defaultdict[Thread, CallerThread](CallerThread)
 
-    def add(self, caller: WaitingCaller) -> CallOrigin | None:
+    def add(self, caller: WaitingCaller) -> CallingThread | None:
         """Record that a caller waits, and return where. Returns None for a task, whose loop must not block."""
         if not isinstance(caller, SyncCaller):
             return None
         thread = self._threads[caller.thread]
         thread.caller = caller
-        return CallOrigin(thread, caller.transactions)
+        return CallingThread(thread, caller.transactions)
 
 
-thread_of_call: ContextVar[CallOrigin | None] = ContextVar("thread_of_call", default=None)
+thread_of_call: ContextVar[CallingThread | None] = ContextVar("thread_of_call", default=None)
 """In the activity of an undo, a probe or a read: the thread of its call, if this process has made that in sync code."""
 
 

@@ -25,7 +25,7 @@ from langchain_core.runnables.config import RunnableConfig, var_child_runnable_c
 from pydantic import JsonValue
 from temporalio import activity
 
-from countermand.saga.client.caller_threads import CallOrigin, thread_of_call
+from countermand.saga.client.caller_threads import CallingThread, thread_of_call
 from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
@@ -73,7 +73,7 @@ class CapturedCallContext:
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
-    origin: CallOrigin | None = None
+    origin: CallingThread | None = None
     read_error: Exception | None = None
     _held: _CapturedResult | None = None
 
