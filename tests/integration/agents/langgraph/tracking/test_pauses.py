@@ -20,6 +20,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from countermand import AnswerConflict, Countermand, CountermandError, IdempotencyError, Policy, SagaRolledBack
+from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, answering, asks, chain
 
 
@@ -453,3 +454,23 @@ def test_the_copy_of_the_last_message_gets_its_question_unmasked(sagas: Counterm
     asked = [chat.invoke(first("A room."), key)["__interrupt__"][0].value for _delivery in range(2)]
 
     assert (asked, desk.made) == ([question, question], ["room"])
+
+
+@pytest.mark.real_temporal
+async def test_an_answer_gets_its_nodes_earlier_result_without_the_history(sagas: Countermand, desk: Desk) -> None:
+    def travel(_state: object) -> Any:
+        taxi = desk.book("taxi")
+        desk.book(interrupt("Anything else?"))
+        return {"messages": [f"taxi {taxi['number']}"]}
+
+    chat = sagas.wrap(chain(travel, checkpointer=InMemorySaver()), on_interrupt="commit")
+    first_turn = await sagas.areport(await chat.ainvoke(GO, THREAD))
+    client = await sagas.client()
+    await client.get_workflow_handle(first_turn.id).result()  # By then, the saga has stored its record.
+    await delete_history(client, first_turn.id)
+
+    answered = await chat.ainvoke(Command(resume="room"), THREAD)
+
+    assert answered["messages"][-1].text == "taxi 0"
+    assert desk.made == ["taxi", "room"]
+    assert desk.booked == ["room", "taxi"]
