@@ -3,7 +3,8 @@
 A step has only its tool's name, so a registered tool undoes the calls of all processes and users. A tool that was made
 for one request may hold that user's account, and must never be registered. The constructor and ``add`` take the
 application's word for that. ``wrap`` may be called for each request, so it registers only module-level tools. As in
-pickle, these are the tools that the module of their code, or of a callback, holds in a variable::
+pickle, these are the tools that the module of their code, or of a callback, holds in a variable. A list counts
+too, if the tool's functions are all defined at the top of a module, and so can't hold a user's account::
 
     @compensable(undo=cancel)
     def book(city): ...                                       # module-level
@@ -12,8 +13,10 @@ pickle, these are the tools that the module of their code, or of a callback, hol
         sagas.wrap(create_agent(model, [make_tool(user)]))    # not registered
 """
 
+import inspect
 import logging
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import cast
 from weakref import WeakValueDictionary
 
@@ -209,16 +212,38 @@ def is_module_level(tool: ToolSpec) -> bool:
 
 def module_of(tool: ToolSpec) -> Mapping[str, object] | None:
     """The global variables of the module that defines one of a tool's functions, and holds the tool; or None."""
-    return next((namespace for namespace in tool.site.namespaces() if _variable_in(namespace, tool)), None)
+    for holds in (_variable_in, _is_listed_in):
+        for namespace in tool.site.namespaces():
+            if holds(namespace, tool):
+                return namespace
+    return None
 
 
 def _variable_in(namespace: Mapping[str, object], tool: ToolSpec) -> str | None:
-    """The variable whose value is the tool, or a toolset with it. A list or a dict may be a cache of users' tools."""
+    """The variable whose value is the tool, or a toolset with it."""
     for name, value in dict(namespace).items():
-        # A variable may be a proxy, which fails outside of a request. Even ``isinstance`` would read an attribute.
-        is_declared = isinstance(getattr(type(value), "declaration", None), property)
-        if is_declared and cast("DeclaredTool", value).declaration is tool:
+        if _declares(value, tool):
             return name
         if type(value) is Toolset and any(member is tool for member in value.with_former_names):
             return name
     return None
+
+
+def _is_listed_in(namespace: Mapping[str, object], tool: ToolSpec) -> bool:
+    """Whether a list or a tuple has the tool. That may be a cache of users' tools, so the tool must hold no state."""
+    if not all(map(_is_top_level, tool.site.functions)):
+        return False
+    lists = [cast("Iterable[object]", value) for value in dict(namespace).values() if type(value) in (list, tuple)]
+    return any(_declares(item, tool) for item in chain.from_iterable(lists))
+
+
+def _is_top_level(function: object) -> bool:
+    """Whether a function was defined outside of any other, unlike a closure, a bound method or a ``partial``."""
+    # ``functools.wraps`` gives a closure the ``__qualname__`` of another function.
+    return inspect.isfunction(function) and "<locals>" not in function.__code__.co_qualname
+
+
+def _declares(value: object, tool: ToolSpec) -> bool:
+    # A value may be a proxy, which fails outside of a request. Even ``isinstance`` would read an attribute.
+    is_declared = isinstance(getattr(type(value), "declaration", None), property)
+    return is_declared and cast("DeclaredTool", value).declaration is tool

@@ -90,6 +90,24 @@ def test_wrap_does_not_register_the_tool_of_one_user(run_module: RunModule, new_
     assert run_module(source)["sagas"].tools.find(new_tool().name) is None
 
 
+@pytest.mark.parametrize("holder", ["[{}]", "({},)"])
+@pytest.mark.parametrize(("undo", "is_registered"), [("cancel", True), ("Account().cancel", False)])
+def test_wrap_registers_a_listed_tool_that_can_hold_no_account(
+    run_module: RunModule, holder: str, undo: str, *, is_registered: bool
+) -> None:
+    name = f"book_{uuid.uuid4().hex}"
+    source = f"""
+def {name}() -> None: ...
+def cancel(call): ...
+class Account:
+    def cancel(self, call): ...
+tools = {holder.format(f"compensable(undo={undo})({name})")}
+sagas.wrap(agent_with(*tools))
+"""
+
+    assert (run_module(source)["sagas"].tools.find(name) is not None) == is_registered
+
+
 @pytest.mark.parametrize("source", [WRAP, "book = new_tool()"])
 def test_an_ambiguous_name_is_not_guessed_until_one_is_added(run_module: RunModule, source: str) -> None:
     sagas = Countermand(name="app")
