@@ -226,8 +226,11 @@ class RequestDeduplicator:
             return
 
         # The answer is a repeat. With ``first`` set, the graph does not run, and the caller gets the earlier result.
-        first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
-        transaction.request.repeats(OriginalRequestOutcome(names[0], first.report if first else None, {}, []))
+        first = OriginalRequestOutcome(names[0], None, {}, [])
+        if progress is not None:
+            outcome = await first_outcome(transaction.engine, remote, names[0], caller)
+            first = replace(first, report=outcome.report, may_be_accepted=outcome.may_be_accepted)
+        transaction.request.repeats(first)
 
     async def _name_answer(
         self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
@@ -270,7 +273,8 @@ class RequestDeduplicator:
             return recorded
 
         saga_id = first.report.id if first.report else None
-        if self._thread is not None:
+        # The thread of an accepted saga has only the messages with which its run had stopped.
+        if self._thread is not None and not first.may_be_accepted:
             head = replace(self._thread, checkpoint_id=None)
             origin = await head.origin(caller)
             # The thread's state is that result only if no other request has run since.

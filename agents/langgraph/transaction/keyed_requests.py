@@ -58,6 +58,7 @@ class OriginalRequestOutcome:
         answer: What the first delivery's run has returned; empty if that was not kept.
         steps: The first delivery's calls that the repeat has not asked for yet.
         refusals: Those of its block's calls that were refused, by their identities. Release 0.6 has stored none.
+        may_be_accepted: Whether an operator may have committed the saga, after its run had stopped halfway.
     """
 
     key: str
@@ -65,6 +66,7 @@ class OriginalRequestOutcome:
     answer: JsonObject
     steps: list[RecordedStep]
     refusals: dict[str, RecordedRefusal] = field(default_factory=dict[str, RecordedRefusal])
+    may_be_accepted: bool = False
     _has_repeated_effect: bool = False
 
     @property
@@ -212,4 +214,7 @@ async def first_outcome(
     steps = sorted([*saga.steps, *repeated], key=lambda step: step.no)
     if refusals:
         steps = [step for step in steps if step.outcome is CallOutcome.DONE]
-    return OriginalRequestOutcome(key, report, answer, steps, refusals)
+    # The saga's own workflow has the ending of its run. Without that, only an answer shows that the run has returned.
+    has_returned = ended.report.state in LASTING if ended else bool(answer)
+    may_be_accepted = report.state is SagaState.COMMITTED and not has_returned
+    return OriginalRequestOutcome(key, report, answer, steps, refusals, may_be_accepted)

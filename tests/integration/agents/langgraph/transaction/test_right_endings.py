@@ -4,6 +4,7 @@
 
 import asyncio
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from countermand import (
 from countermand.operations import NoSuchResidual, ResidualAction, ResidualDecision, decide
 from countermand.saga import CauseKind
 from tests.support.declarations import RAISES
+from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -318,6 +320,28 @@ async def test_an_operator_accepts_a_stopped_saga(sagas: Countermand, stopped: S
     stopped.model.script = ["mail:a"]
     assert isinstance((await stopped.agent.ainvoke(GO, THREAD))["messages"][-1], AIMessage)
     assert post.sent == ["a", "a"]
+
+
+@pytest.mark.parametrize("ending", ["!", ""], ids=["error", "failed check"])
+@pytest.mark.parametrize("has_history", [True, pytest.param(False, marks=pytest.mark.real_temporal)])
+async def test_a_repeat_of_an_accepted_request_gets_no_unfinished_result(
+    sagas: Countermand, post: Mail, ending: str, *, has_history: bool
+) -> None:
+    model = Scripted(script=["mail:a", ending])
+    agent = sagas.wrap(create_agent(model, [post.tool()], checkpointer=InMemorySaver()), check=never)
+    config: Any = {"configurable": {"thread_id": "1", "idempotency_key": uuid.uuid4().hex}}
+    with pytest.raises(SagaRolledBack) as failed:
+        await agent.ainvoke(GO, config)
+    saga_id = failed.value.report.id
+    accept = ResidualDecision(step_no=1, choice=ResidualAction.ACCEPT, by="grace", reason="it is done")
+    await decide(await sagas.client(), saga_id, accept)
+    if not has_history:
+        await delete_history(await sagas.client(), saga_id)
+
+    with pytest.raises(CountermandError, match=f"its saga {saga_id} has committed"):
+        await agent.ainvoke(GO, config)
+
+    assert post.sent == ["a"]
 
 
 async def test_a_saga_that_is_partly_undone_cannot_be_accepted(sagas: Countermand, desk: Desk) -> None:
