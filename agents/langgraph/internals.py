@@ -326,6 +326,7 @@ class ScratchpadCounters:
         scratchpad = configurable[_SCRATCHPAD]
         self._counters = {"task": scratchpad.call_counter, "graph": scratchpad.subgraph_counter}
         self._call = configurable[_CALL]
+        self._read = configurable[_READ]
 
     @classmethod
     def of_running_task(cls) -> "ScratchpadCounters | None":
@@ -343,6 +344,13 @@ class ScratchpadCounters:
         counter._counter = draw  # noqa: SLF001
         # LangGraph creates its counter at the first use. The next number that it gives is how many it has given.
         return own() if own else 0
+
+    def discard_output(self) -> None:
+        """Drop what the task has returned. LangGraph stores none of it after an interrupt, but shows it as output."""
+        writes = self._read.args[-1].writes
+        kept = [(channel, value) for channel, value in writes if channel in _NO_OUTPUT]
+        writes.clear()
+        writes.extend(kept)
 
     def review_tasks(self, review: Callable[[int, str, object], int]) -> None:
         """Let ``review`` replace the number of each ``@task`` that is called from now on.
@@ -513,6 +521,7 @@ def _trial_run() -> bool:
         if counters := ScratchpadCounters.of_running_task():
             seen.append([counters.replace("task", count(4).__next__), counters.replace("graph", count(7).__next__)])
             counters.review_tasks(review)
+            counters.discard_output()
         called("text").result()
         for given in ({"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)

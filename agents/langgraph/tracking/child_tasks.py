@@ -41,13 +41,15 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from langchain_core.messages import BaseMessage
 from langgraph.errors import GraphInterrupt
+from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable
+from countermand.agents.langgraph.internals import ScratchpadCounters, is_breakpoint, running_runnable
 from countermand.agents.langgraph.table.call_table import Tasks
 from countermand.agents.langgraph.task_positions import ChildKind, ChildTaskId, child_of
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
@@ -122,6 +124,7 @@ class _ParentTaskAttempt:
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
         live: The children that the attempt has reached, and that have not failed.
         failed: The children that have failed.
+        paused: The children that have paused, with their interrupts.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
             any task, LangGraph has resumed an earlier run of it in place of running it (see ``parent_returned``).
@@ -131,6 +134,7 @@ class _ParentTaskAttempt:
     number: int
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
+    paused: dict[ChildTaskId, tuple[Interrupt, ...]] = field(default_factory=dict[ChildTaskId, tuple[Interrupt, ...]])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
 
@@ -285,8 +289,17 @@ class ChildTaskNumbering:
             self._attempt.failed.add(child)
             self._attempt.unrepeated.add(child)
 
-    def set_paused(self, child: ChildTaskId) -> None:
+    @property
+    def open_interrupts(self) -> tuple[Interrupt, ...] | None:
+        """The interrupts of the running attempt's children; None if none has paused. A breakpoint has no interrupt."""
+        with self._lock:
+            paused = self._attempt.paused
+            return tuple(chain.from_iterable(paused.values())) if paused else None
+
+    def set_paused(self, child: ChildTaskId, pause: GraphInterrupt) -> None:
         """Record that a child has no result which another could get, so its input may differ in a resumed task."""
+        with self._lock:
+            self._attempt.paused[child] = () if is_breakpoint(pause) else tuple(pause.args[0])
         key = self._key_of(child)
         if recorded := self._requests.get(key):
             self._requests[key] = _ChildRequest(*recorded)._replace(input="")
@@ -339,10 +352,15 @@ class ChildTaskNumbering:
                 # A call waits, as for an approval, so the task will run again. This child may be the retry of code that
                 # has taken the pause for an error. If it is a sibling, it loses nothing by starting later.
                 raise GraphInterrupt(self._attempt.task.pause)
+            for paused, interrupts in self._attempt.paused.items():
+                # The same goes for the equal of a child that has asked. Other children may ask at the same time.
+                if self._is_repeat_of(paused, drawn.kind, start):
+                    raise GraphInterrupt(interrupts)
             if drawn.kind == "task" and drawn.number == self._misnumbered.get(self._task_id):
                 # Another ``@task``'s result is stored under this number.
                 self._attempt.unrepeated.add(_UNSEEN_TASK)
-            needs_series = self._repeats_failed_child(drawn.kind, start) or self._is_for_another(drawn, start)
+            repeats_failure = any(self._is_repeat_of(each, drawn.kind, start) for each in self._attempt.unrepeated)
+            needs_series = repeats_failure or self._is_for_another(drawn, start)
             child = self._begin_series(drawn) if needs_series else drawn
             self._child_starts(child, start)
             return child.number
@@ -367,10 +385,9 @@ class ChildTaskNumbering:
         attempt.live.add(child)
         self._reach(lambda other: other == child)
 
-    def _repeats_failed_child(self, kind: ChildKind, start: ChildTaskStart) -> bool:
-        """Whether a failed child had the kind, name and input of a new one, or we don't know."""
-        failed = [child for child in self._attempt.unrepeated if child.kind == kind]
-        return any(self._starts.get(child, start).request() == start.request() for child in failed)
+    def _is_repeat_of(self, earlier: ChildTaskId, kind: ChildKind, start: ChildTaskStart) -> bool:
+        """Whether an earlier child had the kind, name and input of a new one, or we don't know."""
+        return earlier.kind == kind and self._starts.get(earlier, start).request() == start.request()
 
     def _is_for_another(self, drawn: ChildTaskId, start: ChildTaskStart) -> bool:
         """Whether the drawn number has the stored result of another child, such as a fallback that is no longer needed.

@@ -22,6 +22,7 @@ from uuid import UUID
 from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from langgraph.types import Interrupt
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.parallel_calls import (
@@ -83,6 +84,7 @@ class _TaskAttempt:
         may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
         detached: How many graphs with a thread of their own the attempt has run.
         error: What the attempt has raised.
+        counters: LangGraph's objects of its task, once a callback from within that has shown them.
     """
 
     id: str
@@ -95,6 +97,7 @@ class _TaskAttempt:
     may_call: Sequence[str]
     detached: int = 0
     error: BaseException | None = None
+    counters: ScratchpadCounters | None = None
 
 
 class SuperstepShift(NamedTuple):
@@ -212,14 +215,13 @@ class TaskTracker(GraphCallbackHandler):
         if graph := self._graphs.get(run_id):
             if graph is self.root:
                 self.output = outputs
-            # The output of a paused task may have a fallback's answers, which the resumed run replaces.
-            if not graph.interrupted or all(task.pause is None for task in self._tasks.copy().values()):
-                self._read_messages(graph, outputs, graph.step + 1)
+            self._read_messages(graph, outputs, graph.step + 1)
             if not graph.interrupted and _has_structured_response(outputs):
                 self.completion.check_structured_response(graph)
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
-            self._pause_for_approval(attempt)
+            of_call = attempt.task.pause
+            self._pause_anyway(attempt, attempt.children.open_interrupts if of_call is None else of_call)
             self._undeclared.record(attempt.graph, self.completion.answered_without_tool(outputs))
             self.completion.node_returned(attempt.agent_node, outputs)
             # After a timeout, an attempt may return when the next one has begun.
@@ -256,7 +258,7 @@ class TaskTracker(GraphCallbackHandler):
 
         # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
         if failed_task and isinstance(error, Exception):
-            self._pause_for_approval(failed_task)
+            self._pause_anyway(failed_task, failed_task.task.pause)
         if is_failure(error):
             self._record_failure(run_id)
 
@@ -549,6 +551,7 @@ class TaskTracker(GraphCallbackHandler):
         if counters is None:
             return
         if attempt := self._attempts.get(counters.task_id):
+            attempt.counters = counters
             attempt.children.number_with(counters)
 
     def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> TrackedGraphRun:
@@ -591,8 +594,8 @@ class TaskTracker(GraphCallbackHandler):
             child = ChildTaskId("graph", int(graph.name))
             if is_failure(error):
                 outer.children.set_failed(child)
-            if is_interrupted:
-                outer.children.set_paused(child)
+            if isinstance(error, GraphInterrupt):
+                outer.children.set_paused(child, error)
         if error is None:
             self._calls.graph_returned(graph.parent, graph.name, since=graph.started)
             self._handoffs.graph_returned(graph)
@@ -614,15 +617,17 @@ class TaskTracker(GraphCallbackHandler):
             case _:
                 pass
 
-    def _pause_for_approval(self, attempt: _TaskAttempt) -> None:
-        """Interrupt a task that ends although a call within it waits for an approval or a provider.
+    def _pause_anyway(self, attempt: _TaskAttempt, swallowed: tuple[Interrupt, ...] | None) -> None:
+        """Interrupt a task that ends although a call or a child within it waits, and drop what it has returned.
 
         Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
         never reaches the chat, and the tool reports a failed subagent. So its task is interrupted here instead.
         """
-        if attempt.task.pause is None or attempt.task.is_left_over or not attempt.graph.resumable:
+        if swallowed is None or attempt.task.is_left_over or not attempt.graph.resumable:
             return
-        interrupt = GraphInterrupt(attempt.task.pause)
+        if attempt.counters:
+            attempt.counters.discard_output()
+        interrupt = GraphInterrupt(swallowed)
         attempt.graph.interrupted = True
         self._record_pause(attempt, interrupt)
         raise interrupt
@@ -632,7 +637,7 @@ class TaskTracker(GraphCallbackHandler):
         position = attempt.task.position
         attempt.children.parent_stopped()
         if caller := self._caller_of(attempt):
-            caller.children.set_paused(cast("ChildTaskId", position[-1].child))
+            caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
             outer = attempt.task.outer

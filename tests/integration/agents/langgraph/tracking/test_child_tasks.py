@@ -21,7 +21,7 @@ from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
 
 from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused, compensable, irreversible
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from tests.support.own_graphs import GO, THREAD, Desk, answering, chain
 
 YES: Any = Command(resume="yes")
 APPROVE = {"decisions": [{"type": "approve"}]}
@@ -307,20 +307,37 @@ def test_with_retry_around_a_task_that_asks_commits_each_effect_once(
     assert (state, desk.made, desk.booked) == ("committed", ["seat", "room"], ["room", "seat"])
 
 
-def test_code_that_catches_a_tasks_interrupt_and_calls_it_again_commits_no_second_effect(
-    sagas: Countermand, desk: Desk
+@pytest.mark.parametrize("in_node", [False, True])
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+@pytest.mark.parametrize("reaction", ["try again", "with_retry", "give up"])
+def test_code_that_catches_a_childs_interrupt_still_asks_its_question(
+    sagas: Countermand, desk: Desk, kind: str, reaction: str, *, in_node: bool
 ) -> None:
-    trip = trip_task(desk)
+    def book_trip(_given: object) -> None:
+        desk.book("seat")
+        desk.book(interrupt("What else?"))
 
-    def try_twice() -> object:
+    def trip(_given: object) -> None:
+        task(book_trip)("Rome").result() if kind == "task" else chain(book_trip).invoke(GO)
+
+    def travel(_state: object) -> Any:
+        if reaction == "with_retry":
+            return RunnableLambda(trip).with_retry(wait_exponential_jitter=False).invoke("Rome")
         with suppress(GraphInterrupt):
-            return trip("Rome").result()
-        return trip("Rome").result()
+            return trip("Rome")
+        return trip("Rome") if reaction == "try again" else {"messages": ["Sorry."]}
 
-    with pytest.raises(SagaRolledBack, match="let GraphInterrupt pass"):
-        answer_all(sagas, try_twice)
+    saver = InMemorySaver()
+    plain: Any = chain(travel, checkpointer=saver) if in_node else entrypoint(checkpointer=saver)(travel)
+    graph = sagas.wrap(plain, on_interrupt="hold")
 
-    assert desk.booked == []
+    paused = graph.invoke(GO, THREAD)
+    assert {asked.value for asked in paused["__interrupt__"]} == {"What else?"}
+    assert "Sorry." not in str(paused)
+
+    graph.invoke(answering(graph, Command(resume="room")), THREAD)
+    assert sagas.report(graph, THREAD).state == "committed"
+    assert (desk.made, desk.booked) == (["seat", "room"], ["room", "seat"])
 
 
 def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
@@ -396,15 +413,20 @@ def test_an_except_around_a_subgraph_does_not_swallow_an_approval(sagas: Counter
     assert (answer_all(sagas, travel, APPROVE), desk.made) == ("committed", ["flight"])
 
 
-def test_a_task_whose_interrupt_is_swallowed_is_not_committed_half_done(sagas: Countermand, desk: Desk) -> None:
-    def give_up() -> None:
-        with suppress(GraphInterrupt):
-            trip_task(desk)("Rome").result()
+def test_a_task_that_starts_after_another_has_paused_asks_its_own_question(sagas: Countermand) -> None:
+    @task
+    def ask(question: str) -> object:
+        return interrupt(question)
 
-    with pytest.raises(CountermandError):
-        answer_all(sagas, give_up)
+    def ask_both(_state: object) -> None:
+        wait([first := ask("Window?")])
+        ask("Meal?").result()
+        first.result()
 
-    assert (desk.made, desk.booked) == (["seat"], [])
+    plain = chain(ask_both, checkpointer=InMemorySaver())
+    paused = sagas.wrap(plain).invoke(GO, THREAD)
+
+    assert [asked.value for asked in paused["__interrupt__"]] == ["Meal?"]
 
 
 def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:

@@ -43,6 +43,7 @@ def test_a_fallback_does_not_swallow_an_approval(
 
     result = graph.invoke(GO, THREAD)
     assert desk.made == []
+    assert "Error" not in str(result["messages"])
     for _ in items:
         (asked,) = result["__interrupt__"]
         result = graph.invoke(Command(resume={asked.id: {"decisions": [{"type": "approve"}]}}), THREAD)

@@ -461,14 +461,17 @@ def test_the_application_may_answer_in_the_waiting_nodes_place(sagas: Counterman
     assert desk.booked == ["flight", "hotel"]
 
 
-def test_a_question_that_a_node_swallows_was_never_answered(sagas: Countermand, desk: Desk) -> None:
+def test_a_question_that_a_node_swallows_keeps_the_run_from_committing(sagas: Countermand, desk: Desk) -> None:
     def careless(state: Any) -> None:
         with suppress(Exception):
             chain(_ask).invoke(state)
 
     graph = chain(desk.agent("book:flight"), careless, checkpointer=InMemorySaver())
 
-    assert_rolled_back(sagas.wrap(graph), desk, "stopped at node1/node0")
+    paused = sagas.wrap(graph, on_interrupt="hold").invoke(GO, THREAD)
+
+    assert len(paused["__interrupt__"]) == 1
+    assert (paused.report.state, desk.booked) == ("open", ["flight"])
 
 
 # The check.
