@@ -386,12 +386,25 @@ async def find_once_per_status(
     """
     earlier = await _look_up_action(_lookup_of(tool, args, principal, steps), recovery_timeout)
     for step in steps:
-        if _id_of(step) == earlier.gone:
-            step.once_per.mark_gone()
+        if _id_of(step) == earlier.gone and not step.once_per.is_gone:
+            _mark_gone(step, steps)
     # This saga's own steps are more recent than any record of them.
     earlier = _among_own_steps(steps, earlier.name) or earlier
     _check_is_repeat(earlier, tool, args)
     return earlier
+
+
+def _mark_gone(original: SagaStep, steps: Sequence[SagaStep]) -> None:
+    """Record that a step's effect no longer exists. The equal calls that wait behind it can then only be repeats.
+
+    No limit has counted them, because only one of equal calls can have an effect. So they must not make a second one.
+    """
+    original.once_per.mark_gone()
+    for step in steps:
+        is_waiting = step.forward.outcome is None and not step.once_per.claims
+        is_equal = step.once_per.action == original.once_per.action
+        if is_waiting and is_equal and workflow.patched("calls behind a gone effect are repeats"):
+            step.once_per.mark_duplicate()
 
 
 def _check_is_repeat(earlier: OncePerStatus, tool: ToolSpec, args: JsonObject) -> None:

@@ -2,6 +2,8 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``once_per`` reuses a result only while its effect exists."""
 
+import asyncio
+import threading
 import time
 import uuid
 from collections.abc import Generator
@@ -11,9 +13,13 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
+from temporalio import workflow
+from temporalio.worker import Worker
 
-from countermand import Call, Countermand, Policy, SagaState, compensable, irreversible
+from countermand import Call, Countermand, Limit, Limits, Money, Policy, Principal, SagaState, compensable, irreversible
 from countermand.operations import revoke
+from countermand.saga import workflow_saga
+from countermand.saga.model.toolset import served_tools
 from tests.support.own_graphs import GO, Scripted, with_deadline
 
 
@@ -111,3 +117,71 @@ async def test_revoking_the_first_saga_leaves_the_second_booking_and_its_claim(a
 
     await revoke(await app.client(), second.id, by="test", actor="user", reason="not needed")
     assert restaurant.tables == {}
+
+
+@workflow.defn(sandboxed=False)
+class CallsOnRequest:
+    def __init__(self) -> None:
+        self._saga: Any = None
+        self._calls: list[asyncio.Task[object]] = []
+
+    @workflow.run
+    async def run(self, limits: Limits, calls: int) -> None:
+        principal = Principal(user="ada", tenant=workflow.info().workflow_id)
+        async with workflow_saga(policy=Policy(limits=limits), principal=principal) as self._saga:
+            await workflow.wait_condition(lambda: len(self._calls) == calls)
+            await asyncio.gather(*self._calls, return_exceptions=True)
+
+    @workflow.update
+    async def call(self, tool: str) -> None:
+        """Start a call, and wait until it is a step or is refused."""
+        await workflow.wait_condition(lambda: self._saga is not None)
+        steps = len(self._saga.report().steps)
+        call = asyncio.create_task(self._saga.run(served_tools()[tool], {"what": "lamp"}))
+        self._calls.append(call)
+        await workflow.wait_condition(lambda: call.done() or len(self._saga.report().steps) > steps)
+
+
+@pytest.mark.parametrize("scope", ["saga", "day"])
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_call_that_waits_while_an_equal_ones_effect_vanishes_exceeds_no_limit(
+    sagas: Countermand, scope: str, count: int
+) -> None:
+    bought: list[str] = []
+    owned: set[str] = set()
+    may_buy, is_lost, may_end = threading.Event(), threading.Event(), threading.Event()
+    name = uuid.uuid4().hex
+
+    @compensable(
+        undo=lambda call: owned.discard(call.args["what"]),
+        probe=lambda call: call.args["what"] in owned,
+        visible_within=timedelta(milliseconds=1),
+        once_per="{args.what}",
+        price=lambda _: Money(amount=100, currency="eur"),
+        locks=name,
+    )
+    def buy(what: str) -> None:
+        may_buy.wait(30)
+        bought.append(what)
+        owned.add(what)
+
+    @compensable(undo=lambda _: None, price="free", locks=name)
+    def lose(what: str) -> None:
+        owned.remove(what)
+        is_lost.set()
+        may_end.wait(30)
+
+    limits = Limits.model_validate({scope: Limit(count=count)})
+    async with Countermand(buy, lose, name=name, settings=sagas.settings) as shop:
+        client = await shop.client()
+        async with Worker(client, task_queue=f"{name}-own", workflows=[CallsOnRequest]):
+            saga = await client.start_workflow(CallsOnRequest.run, args=[limits, 4], id=name, task_queue=f"{name}-own")
+            for tool in ("buy", "lose", "buy"):
+                await saga.execute_update(CallsOnRequest.call, tool)
+            may_buy.set()
+            assert await asyncio.to_thread(is_lost.wait, 30)
+            await saga.execute_update(CallsOnRequest.call, "buy")
+            may_end.set()
+            await saga.result()
+
+    assert len(bought) == count
