@@ -12,6 +12,7 @@ reports its retries. HTTP 503 never does: a proxy may send it after it has forwa
 Only types and typed fields take part in this, never the text of an error.
 """
 
+import errno
 import json
 import socket
 import ssl
@@ -27,6 +28,9 @@ from countermand.saga.model.default_timeouts import parse_delay, parse_retry_aft
 from countermand.saga.model.errors import FaultKind, ToolUnavailable
 
 _NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
+
+_NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""The errors for an address that can't be reached, as on a host without IPv6. Python has no class for them."""
 
 # The classes of optional libraries, by their import paths.
 
@@ -148,7 +152,8 @@ def _follows_failed_request(rejection: BaseException, earlier: Sequence[BaseExce
         # A client's connect timeout wraps the socket's.
         is_own_timeout = isinstance(error, TimeoutError) and _is_instance(rejection, *_CONNECT_TIMEOUTS)
         # For a host with several addresses, anyio groups the failures to connect.
-        has_no_connection = all(map(_is_connect_failure, _members_of(error) or [error]))
+        attempts = _members_of(error) or [error]
+        has_no_connection = all(_is_connect_failure(each) or _field(each, "errno") in _NO_ROUTE for each in attempts)
         if is_own_timeout or has_no_connection or status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
             continue
         if _is_unanswered(error):

@@ -1,5 +1,6 @@
 """The kind of fault behind the errors of real HTTP clients and SDKs."""
 
+import errno
 import socket
 import urllib.request
 from collections.abc import Callable, Generator
@@ -167,7 +168,14 @@ def test_a_group_of_errors_is_transient_if_a_member_is_but_never_unsent() -> Non
 
 
 @pytest.mark.parametrize(
-    ("other", "kind"), [(ConnectionRefusedError(), FaultKind.REJECTED), (TimeoutError(), FaultKind.UNANSWERED)]
+    ("other", "kind"),
+    [
+        (ConnectionRefusedError(), FaultKind.REJECTED),
+        (OSError(errno.ENETUNREACH, "Network is unreachable"), FaultKind.REJECTED),
+        (OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address"), FaultKind.REJECTED),
+        (ConnectionResetError(), FaultKind.UNANSWERED),
+        (TimeoutError(), FaultKind.UNANSWERED),
+    ],
 )
 def test_no_request_was_sent_only_if_all_of_a_group_got_no_connection(other: Exception, kind: FaultKind) -> None:
     error = httpx.ConnectError("All connection attempts failed")
