@@ -355,6 +355,10 @@ class ForwardRecovery:
                 self._probed = await call_probe(self._step, recovering=True)
                 finding = self._finding_of(self._probed)
                 may_be_hidden |= self._probed.too_early
+        # Say an order goes from "paid" through "packing" to "shipped". A later read may show the intended value.
+        may_be_under_way = finding is ProbeFinding.CANNOT_TELL and self._tool.is_restorable and may_be_hidden
+        if may_have_effect and may_be_under_way and workflow.patched("an update may be under way"):
+            finding = ProbeFinding.UNAVAILABLE
         evidence = RecoveryEvidence(
             finding=finding,
             may_have_effect=may_have_effect,

@@ -29,7 +29,7 @@ class ProbeFinding(Enum):
     PART = auto()
     NOTHING = auto()
     UNAVAILABLE = auto()
-    """The probe has failed, and a later one may succeed."""
+    """The probe has failed, or has read an object that the call may still be changing. A later one may tell."""
     CANNOT_TELL = auto()
     """There is no probe, or what it finds may not be the call's effect."""
 

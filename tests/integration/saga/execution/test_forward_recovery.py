@@ -330,6 +330,28 @@ def test_a_half_landed_update_is_completed_and_a_deletion_is_found(sagas: Counte
     assert {residual.status for residual in raised.value.report.residuals} <= {"watching"}
 
 
+@pytest.mark.parametrize(("later", "state"), [("shipped", SagaState.COMMITTED), ("on hold", SagaState.NEEDS_ATTENTION)])
+def test_an_update_that_passes_through_another_value_is_awaited(
+    impatient: Countermand, later: str, state: SagaState
+) -> None:
+    statuses = ["paid"]
+
+    @restorable(
+        read=lambda _: {"status": statuses.pop(0) if len(statuses) > 1 else statuses[0]},
+        write=lambda call: statuses.append(call.value["status"]),
+        sets=lambda _: {"status": "shipped"},
+        locks="order",
+    )
+    def ship(what: str) -> None:
+        del what
+        statuses[:] = ["packing", later]
+        raise TimeoutError
+
+    report = impatient.wrap(agent_with(ship, "a"), on_rollback="return").invoke(GO).report
+
+    assert (report.state, statuses) == (state, [later])
+
+
 def test_reads_outlast_an_outage_too(sagas: Countermand, api: FlakyApi) -> None:
     @read_only
     def look(what: str) -> str:
