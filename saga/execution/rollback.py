@@ -167,6 +167,12 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
     for step in to_undo:
         step.undo.schedule()
 
+    # No refund waits for the database of the daily limits, and the caller waits for only one release that fails.
+    reservations: list[SagaStep] = []
+    if any(step.is_reservation for step in to_undo) and workflow.patched("reservations are released last"):
+        reservations = [step for step in to_undo if step.is_reservation]
+        to_undo.sort(key=lambda step: step.is_reservation)
+
     unfinished: list[SagaStep] = []
     for step in to_undo:
         is_blocked = step in waiting_undos([step, *unfinished])
@@ -176,6 +182,9 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
         await undo_step(ledger, step)
         if step.tool.lands_at_once:
             await recheck_inline(ledger, step)
+        if step.is_retried and step in reservations:
+            # The other releases stay pending, and run in the background like this one.
+            return
         if not step.leaves_no_effect:
             unfinished.append(step)
 

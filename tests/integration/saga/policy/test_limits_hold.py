@@ -2,11 +2,14 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Limits, approvals and taint hold on every path of a run. Each case once got past them."""
 
+import asyncio
+import sqlite3
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -37,7 +40,7 @@ from countermand import (
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain, simulated_settings
 
 ONE_PURCHASE = Limit(money=Money(amount=150, currency="eur"))
 PER_DAY = Policy(limits=Limits(day=ONE_PURCHASE))
@@ -269,6 +272,36 @@ async def test_two_equal_once_per_calls_of_one_message_count_once(
 
     assert (sorted(bought), state.report.state) == (["lamp", "pen"], SagaState.COMMITTED)
     assert [message.status for message in state["messages"] if message.type == "tool"] == 3 * ["success"]
+
+
+@pytest.mark.nightly
+async def test_no_refund_waits_for_the_database_of_the_daily_limits(tmp_path: Path) -> None:
+    desk = Desk(price=one_euro)
+    policy = Policy(limits=Limits(day=Limit(count=2)))
+    principal = new_tenant()
+
+    def rename_table(old: str, new: str) -> None:
+        with closing(sqlite3.connect(tmp_path / "audit.db")) as database:
+            database.execute(f"ALTER TABLE {old} RENAME TO {new}")
+
+    def book_twice(*, fails: bool) -> None:
+        with shop.transaction(policy=policy, principal=principal):
+            desk.book("hotel")
+            desk.book("flight")
+            if fails:
+                rename_table("daily_reservations", "away")
+                raise LookupError("a later step fails")
+
+    async with Countermand(desk.book, name="shop", settings=simulated_settings(tmp_path)) as shop:
+        with pytest.raises(SagaRolledBack) as raised:
+            await asyncio.to_thread(book_twice, fails=True)
+        report = raised.value.report
+        tried = {step.undo_no: step.tool for step in report.steps if step.undo_no}
+        rename_table("away", "daily_reservations")
+
+        assert (desk.cancelled, tried) == ([1, 0], {1: "book", 2: "book", 3: "countermand_reserve_limit"})
+        assert (await settled(await shop.client(), report)).state is SagaState.COMPENSATED
+        await asyncio.to_thread(book_twice, fails=False)
 
 
 def stopped_past_its_pivot(
