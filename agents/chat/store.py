@@ -58,7 +58,11 @@ _MESSAGE_NAMESPACE = "countermand_message"
 """Has a message, under the id of its sender. Each message has its own thread, since its session may still refuse it."""
 
 _TURN_NAMESPACE = "countermand_turn_"
+
 _SESSION_NAMESPACE = "countermand_idle_session"
+_IDLE_STATE = "1"
+_ERASURE = "2"
+"""The ids of that namespace's checkpoints. Readers get the highest, so no session can overwrite an erasure's mark."""
 
 
 @dataclass(eq=False)
@@ -138,11 +142,21 @@ class ConversationStore(Interceptor):
 
     async def write_idle_session(self, session: str, state: SessionInput | None) -> None:
         """Store the state with which a session's workflow can be started again; None if it must not be."""
-        await self._put(session, _SESSION_NAMESPACE, "1", state)
+        await self._put(session, _SESSION_NAMESPACE, _IDLE_STATE, state)
 
     async def read_idle_session(self, session: str) -> SessionInput | None:
         """Return the state of a session that has closed because it was idle; None for any other."""
         return await self._get(session, _SESSION_NAMESPACE, SessionInput)
+
+    async def begin_erasure(self, session: str) -> None:
+        """Mark a conversation as about to be erased, so that its workflow is never started again."""
+        await self._put(session, _SESSION_NAMESPACE, _ERASURE, None)
+
+    async def may_reopen(self, session: str) -> bool:
+        """Whether a session that has been idle is still stored, and is not being erased."""
+        at: RunnableConfig = {"configurable": {"thread_id": session, "checkpoint_ns": _SESSION_NAMESPACE}}
+        newest = await self.checkpointer.aget_tuple(at)
+        return newest is not None and newest.checkpoint["id"] == _IDLE_STATE
 
     async def _put(self, thread: str, namespace: str, checkpoint_id: str, value: BaseModel | None) -> None:
         checkpoint = _as_checkpoint(checkpoint_id, value.model_dump_json().encode() if value else b"")

@@ -16,15 +16,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import Connection, select
-from temporalio.api.common.v1 import WorkflowExecution as RunName
-from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
 from temporalio.service import RPCError
 
 from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch
 from countermand.agents.chat.session_state import TurnState, turn_id_of
 from countermand.agents.chat.store import ConversationStore, messages_of, sessions_of
-from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.workflows.chat_session import ChatSession, delete_run
 from countermand.agents.langgraph.transaction.run_recorder import recordings_of
 from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
@@ -170,11 +168,9 @@ async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Pr
 
 async def _close(client: Client, store: ConversationStore, session: str) -> None:
     """Make a session refuse further messages, whether it is running or idle."""
-    handle = client.get_workflow_handle(session)
-    await if_found(handle.signal(ChatSession.close))
-    await store.write_idle_session(session, None)
-    # A message may have started an idle session in between.
-    await if_found(handle.signal(ChatSession.close))
+    # A workflow that starts after the mark deletes itself. Any earlier one gets the signal.
+    await store.begin_erasure(session)
+    await if_found(client.get_workflow_handle(session).signal(ChatSession.close))
 
 
 async def _last_run(client: Client, session: str) -> WorkflowExecution | None:
@@ -293,9 +289,4 @@ def _still_open(name: str) -> ErasureRefused:
 
 
 async def _delete(client: Client, runs: set[_WorkflowRunRef]) -> None:
-    async def delete(run: _WorkflowRunRef) -> None:
-        name = RunName(workflow_id=run.workflow_id, run_id=run.run_id)
-        request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=name)
-        await if_found(client.workflow_service.delete_workflow_execution(request))
-
-    await bounded_gather(delete, runs)
+    await bounded_gather(lambda run: delete_run(client, *run), runs)

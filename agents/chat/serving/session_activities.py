@@ -28,7 +28,7 @@ from countermand.agents.chat.session_state import (
     TurnSummary,
     why_number_is_reused,
 )
-from countermand.agents.chat.store import ConversationStore
+from countermand.agents.chat.store import EXPIRED, ConversationStore
 from countermand.agents.chat.transcript import TurnTranscript, add_settlement
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
 from countermand.agents.chat.workflows.chat_session import (
@@ -36,6 +36,7 @@ from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     FOLLOW_SAGA,
     STORE_SESSION,
+    delete_run,
     reopen_session,
 )
 from countermand.agents.chat.workflows.graph_turn import GraphTurn, transaction_of
@@ -143,8 +144,15 @@ class SessionActivities:
 
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:
-        """Store the state of a session that closes while it is idle; with None, delete that state."""
+        """Store the state of a session that closes while it is idle; with None, delete that state.
+
+        A run that starts from that state deletes it before its first turn. Say a client has read the state, and has
+        started the run only after ``admin forget`` began. The run's input has the user's facts, so it is deleted too.
+        """
         async with heartbeats(sparse=True):
+            if state is None and not await self.store.may_reopen(session):
+                await delete_run(activity.client(), session, activity.info().workflow_run_id or "")
+                raise CountermandError(EXPIRED)
             await self.store.write_idle_session(session, state)
 
     @activity.defn(name=REOPEN_SESSION)

@@ -18,6 +18,8 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from temporalio import workflow
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 from temporalio.common import Priority, RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, ApplicationError
@@ -40,7 +42,7 @@ from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import TURN_DECIDED
 from countermand.agents.chat.workflows.run_io import LONGEST_RUN, RunFailure
 from countermand.cache.values import ContextRef, FactConflict, PutFactRequest, SessionFact, SessionFacts
-from countermand.saga.history.temporal_queries import owned_by
+from countermand.saga.history.temporal_queries import if_found, owned_by
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolMissing
@@ -532,3 +534,10 @@ async def reopen_session(client: Client, session: str) -> bool:
     if state is not None:
         await start_session(client, session, state)
     return state is not None
+
+
+async def delete_run(client: Client, workflow_id: str, run_id: str) -> None:
+    """Terminate a run if it is open. Temporal then deletes its history in the background."""
+    run = WorkflowExecution(workflow_id=workflow_id, run_id=run_id)
+    request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=run)
+    await if_found(client.workflow_service.delete_workflow_execution(request))

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from countermand.agents.chat.client import ChatClient, SessionClosed
 from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
+from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SqlCheckpointer
@@ -185,3 +186,29 @@ async def test_an_idle_conversation_is_closed_and_erased(
         assert not salts.find(f"{idle.session}/t1")
         assert [*threads.list(None)] == []
     assert not await reopen_session(idle.client, idle.session)
+
+
+@pytest.mark.parametrize("is_finished", [True, False], ids=["erased", "being erased"])
+async def test_a_message_that_races_an_erasure_does_not_bring_the_conversation_back(
+    idle: ChatClient, page_valkey: RedisServer, tmp_path: Path, *, is_finished: bool
+) -> None:
+    store = conversations_of(idle.client)
+    read_before_erasure = await store.read_idle_session(idle.session)
+    assert read_before_erasure is not None
+    with (
+        closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+        closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+        suppress(ErasureRefused),
+    ):
+        # Without Redis, an erasure stops after it has closed the conversation.
+        async with RedisConnection(page_valkey.url if is_finished else f"unix://{tmp_path}/none", PATIENT) as redis:
+            await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
+
+    await start_session(idle.client, idle.session, read_before_erasure)
+
+    async def is_deleted() -> bool:
+        return await describe_workflow(idle.client, idle.session) is None
+
+    await until(is_deleted)
+    assert not await reopen_session(idle.client, idle.session)
+    assert ([*store.checkpointer.list(None)] == []) == is_finished
