@@ -18,7 +18,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar, TypeVarTuple
 
 from cachetools import LRUCache
-from sqlalchemy import Connection, Engine, Row, Select, select
+from sqlalchemy import Connection, Engine, Row, Select, func, select
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
@@ -42,6 +42,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import BATCH_QUEUE, SagaName, StepId
 from countermand.saga.model.lock_names import ACTION
+from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
@@ -64,6 +65,8 @@ from countermand.saga.storage.database import reading, truncate_journal, writing
 
 T = TypeVar("T")
 ColumnsT = TypeVarTuple("ColumnsT")
+
+_log = masking_logger(__name__)
 
 _BODY = "record of a saga"
 _LIST_ITEM = "summary of a saga"
@@ -196,7 +199,7 @@ class SagaRecordStore(ClosedSagaStore):
         def read(name: str) -> tuple[StepId | None, bytes | None]:
             with reading(self._database_of_claims()) as connection:
                 self._check_watermark(connection)
-                sealed_key = words.read_backlog(0, connection).key if claims.has_erased_claims(connection) else None
+                sealed_key = words.read_key(connection) if claims.has_erased_claims(connection) else None
                 return claims.read_claimant(name, envelope_of(client), connection), sealed_key
 
         claimant, sealed_key = await asyncio.to_thread(read, action)
@@ -266,25 +269,24 @@ class SagaRecordStore(ClosedSagaStore):
 
     @override
     async def index_words(self, client: Client) -> words.WordKey:
+        first_leaf = 0
         while True:
-            backlog = await self._read(
-                partial(words.read_backlog, _INDEXED_AT_ONCE), default=words.Backlog(0, None, ())
-            )
-            key = words.WordKey.new()
-            if backlog.key:
-                key = await unseal(client, backlog.key, words.KEY_LOCATION, words.WordKey)
+            read = partial(words.read_backlog, first_leaf, _INDEXED_AT_ONCE)
+            backlog = await self._read(read, default=words.Backlog(None, ()))
+            if backlog.key is None:
+                if not backlog.versions:
+                    return words.WordKey.new()
+                # This raises in a process with a wrong payload key, which would create a key that no other can read.
+                await self._list_items(client, select(func.max(RecordRow.id)))
+                await self._word_key(client)
+                continue
+
+            key = await unseal(client, backlog.key, words.KEY_LOCATION, words.WordKey)
             if not backlog.versions:
                 return key
-
-            by_leaf: dict[int, set[int]] = {}
-            for leaf, line, body, tenant, user, saga_id, execution in backlog.versions:
-                item = await unseal(
-                    client, line, location_of(_LIST_ITEM, tenant, user, saga_id, execution), SagaListItem
-                )
-                saga = await unseal(client, body, location_of(_BODY, tenant, user, saga_id, execution), ClosedSaga)
-                names = (saga_id, user, saga.thread, item.summary)
-                by_leaf[leaf] = key.digests(words.words_of(names, (*saga.steps, *saga.repeated)))
-            await self._write(partial(words.add, backlog, await seal(client, key, words.KEY_LOCATION), by_leaf))
+            by_leaf = {version.leaf: await _index_entries(client, key, version) for version in backlog.versions}
+            await self._write(partial(words.add, backlog.key, by_leaf))
+            first_leaf = max(by_leaf) + 1
 
     async def by_end(
         self,
@@ -484,6 +486,19 @@ class SagaRecordStore(ClosedSagaStore):
     def _expiry_cutoff(self) -> int:
         """The time before which a saga must have ended for its record to be expired, in microseconds since 1970."""
         return microseconds(datetime.now(UTC) - self._retention)
+
+
+async def _index_entries(client: Client, key: words.WordKey, version: words.UnindexedVersion) -> set[int]:
+    """Return the digests of a version's words; or if it can't be decrypted, its leaf, which marks it as skipped."""
+    leaf, line, body, tenant, user, saga_id, execution = version
+    try:
+        item = await unseal(client, line, location_of(_LIST_ITEM, tenant, user, saga_id, execution), SagaListItem)
+        saga = await unseal(client, body, location_of(_BODY, tenant, user, saga_id, execution), ClosedSaga)
+    except AuditError as error:
+        _log.warning("a search by text can't find saga %s: %s", saga_id, error)
+        return {leaf}
+    names = (saga_id, user, saga.thread, item.summary)
+    return key.digests(words.words_of(names, (*saga.steps, *saga.repeated)))
 
 
 def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:

@@ -5,6 +5,9 @@ is encrypted like a record.
 
 The index is computed from the records, in the order of the audit log. So it covers those of earlier releases too, and
 no saga waits for it. The janitor keeps it nearly current, and each search first adds the rest.
+
+A version of a record that can't be decrypted is skipped. In place of its words, the index has the number of its leaf in
+the audit log. By that number each later pass finds the version, and tries it again.
 """
 
 import hmac
@@ -13,10 +16,10 @@ import secrets
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeAlias
 
 from pydantic import Field
-from sqlalchemy import Connection, Row, delete, func, insert, select
+from sqlalchemy import Connection, Row, delete, func, insert, select, update
 
 from countermand.saga.audit.database import RecordRow, RecordVersionRow, WordIndexRow, WordRow
 from countermand.saga.ledger.steps import RecordedStep
@@ -73,40 +76,52 @@ class WordKey(FrozenModel):
         return {int.from_bytes(hmac.digest(secret, word.encode(), "sha256")[:8], signed=True) for word in words}
 
 
+UnindexedVersion: TypeAlias = Row[int, bytes, bytes, str, str | None, str, str]
+"""A version's leaf, its encrypted list item and body, and its record's tenant, user, saga and execution."""
+
+
 class Backlog(NamedTuple):
-    """The index's row, if it has one, and the first versions of records that it lacks."""
+    """The index's key, if it has one, and the first versions of records that it lacks."""
 
-    next_leaf: int
     key: bytes | None
-    versions: Sequence[Row[int, bytes, bytes, str, str | None, str, str]]
+    versions: Sequence[UnindexedVersion]
 
 
-def read_backlog(limit: int, connection: Connection) -> Backlog:
-    """Read what is to be added next."""
+def read_key(connection: Connection) -> bytes | None:
+    """Read the encrypted key; None if there is no index yet."""
+    return connection.scalar(select(WordIndexRow.key))
+
+
+def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Backlog:
+    """Read the versions that were skipped, from a leaf on; or if there are none, the new ones."""
     next_leaf, key = connection.execute(select(WordIndexRow.next_leaf, WordIndexRow.key)).first() or (0, None)
+    leaf = RecordVersionRow.leaf
     location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
     versions = (
-        select(RecordVersionRow.leaf, RecordVersionRow.line, RecordVersionRow.body, *location_columns)
+        select(leaf, RecordVersionRow.line, RecordVersionRow.body, *location_columns)
         .join(RecordRow, RecordRow.id == RecordVersionRow.record)
-        .where(RecordVersionRow.leaf >= next_leaf)
-        .order_by(RecordVersionRow.leaf)
+        .order_by(leaf)
+        .limit(limit)
     )
-    return Backlog(next_leaf, key, connection.execute(versions.limit(limit)).all())
+    # These are two queries, since no index would serve one with OR.
+    skipped = versions.where(leaf.in_(select(WordRow.word).where(WordRow.word.between(first_leaf, next_leaf - 1))))
+    new = versions.where(leaf >= next_leaf)
+    return Backlog(key, connection.execute(skipped).all() or connection.execute(new).all())
 
 
 def create(key: bytes, connection: Connection) -> None:
     """Create an empty index, unless there is one."""
-    if read_backlog(0, connection).key is None:
+    if read_key(connection) is None:
         connection.execute(insert(WordIndexRow).values(next_leaf=0, key=key))
 
 
-def add(backlog: Backlog, new_key: bytes, by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
-    """Add the digests of a backlog's versions, unless another process was first. ``new_key`` is for an empty index."""
-    next_leaf, key, _ = read_backlog(0, connection)
-    if (next_leaf, key) != (backlog.next_leaf, backlog.key):
+def add(key: bytes, by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
+    """Add the digests of a backlog's versions, unless the index was emptied meanwhile. This can be repeated."""
+    next_leaf = connection.scalar(select(WordIndexRow.next_leaf).filter_by(key=key))
+    if next_leaf is None:
         return
-    connection.execute(delete(WordIndexRow))
-    connection.execute(insert(WordIndexRow).values(next_leaf=max(by_leaf) + 1, key=key or new_key))
+    connection.execute(update(WordIndexRow).values(next_leaf=max(next_leaf, max(by_leaf) + 1)))
+    connection.execute(delete(WordRow).where(WordRow.word.in_(by_leaf)))
 
     # The records are looked up again, since one may have been erased meanwhile.
     records = select(RecordVersionRow.leaf, RecordRow.id, RecordRow.started).where(

@@ -238,6 +238,31 @@ async def test_words_are_keyed_survive_a_new_key_and_are_erased(client: Client, 
     assert stored(log) == set()
 
 
+@pytest.mark.parametrize("has_index", [True, False])
+async def test_a_search_names_a_record_that_it_cannot_decrypt_and_indexes_it_once_it_can(
+    client: Client, log: AuditLog, caplog: pytest.LogCaptureFixture, *, has_index: bool
+) -> None:
+    def with_keys(*keys: bytes) -> Client:
+        return Client(client.service_client, data_converter=data_converter(AesGcmCipher(keys)))
+
+    usual, other = os.urandom(32), os.urandom(32)
+    records = await records_with(with_keys(usual), log, parcel("first", days_ago=2))
+    if has_index:
+        await records.index_words(with_keys(usual))
+    await records_with(with_keys(other), log, parcel("locked", days_ago=1))
+    await records_with(with_keys(usual), log, parcel("last"))
+
+    for _ in range(2):
+        caplog.clear()
+        assert await names(records, with_keys(usual), ACME, "57123") == ["last", "first"]
+        assert "can't find saga locked" in caplog.text
+
+    assert await names(records, with_keys(usual, other), ACME, "57123") == ["last", "locked", "first"]
+    caplog.clear()
+    await records.index_words(with_keys(usual))
+    assert caplog.text == ""
+
+
 def test_a_quantity_does_not_read_as_an_order_number() -> None:
     step = booking("a").steps[0].changed(args={"order": {"items": {"Fries": 1}}}, result={"status": "paid", "id": 7})
 
