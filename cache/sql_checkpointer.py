@@ -363,6 +363,14 @@ class SqlCheckpointer(ThreadedCheckpointer):
         with reading(self._engine) as connection:
             return set(connection.scalars(query))
 
+    def newest_threads_with(self, namespace: str, prefix: str, limit: int) -> Sequence[str]:
+        """Return the threads that have a checkpoint whose id has a prefix, the most recently written first."""
+        # SQLite's LIKE ignores case.
+        has_prefix = func.substr(_CheckpointRow.checkpoint, 1, len(prefix)) == prefix
+        query = select(_CheckpointRow.thread).filter_by(namespace=namespace).where(has_prefix)
+        with reading(self._engine) as connection:
+            return connection.scalars(query.order_by(_CheckpointRow.written.desc()).limit(limit)).all()
+
     def read_row(self, config: RunnableConfig) -> SerializedRow | None:
         """Read the checkpoint that a config names, without deserializing it; None if there is none."""
         with reading(self._engine) as connection:

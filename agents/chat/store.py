@@ -11,7 +11,7 @@ there. Each of these values is a checkpoint too, so that it is encrypted, expire
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -30,6 +30,7 @@ from countermand.cache.values import ContextRef, SessionContext
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.types import JsonObject, Principal, StepContext
+from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
 from countermand.saga.storage.envelope import UndecodableValue
 
@@ -225,6 +226,11 @@ def _as_checkpoint(checkpoint_id: str, value: bytes) -> Checkpoint:
 def sessions_of(owner: Principal, threads: "SqlCheckpointer") -> set[str]:
     """Return the ids of the stored conversations that a user has begun. This call blocks."""
     return threads.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
+
+
+def newest_sessions_of(tenant: str, threads: "SqlCheckpointer", limit: int) -> Sequence[str]:
+    """Return the ids of a tenant's stored conversations, the one that has begun last first. This call blocks."""
+    return threads.newest_threads_with(_OWNER_NAMESPACE, f"{stored_name(tenant)}/", limit)
 
 
 def messages_of(sender: Principal, threads: "SqlCheckpointer") -> set[str]:

@@ -1,13 +1,15 @@
 """The MCP server's access to sessions in Temporal and in the database, for everything that the cache does not have."""
 
+import asyncio
 from collections.abc import Awaitable
 from typing import TypeVar
 
 from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
 
 from countermand.agents.chat.session_state import SessionStatus, parse_turn_id
-from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.store import conversations_of, newest_sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session
+from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.cache.values import (
     FactConflict,
     FactRefused,
@@ -68,11 +70,14 @@ class TemporalSessionReader:
         return TenantScope(tenant=self.tenant)
 
     async def list_sessions(self) -> tuple[str, ...]:
-        """The newest sessions, running or closed."""
+        """The newest sessions, running or closed, and then those whose workflows Temporal has deleted."""
         query = f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(self._scope)}"
         ids = [run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]
-        # A session that has continued as new is listed once for each run.
-        return tuple(dict.fromkeys(ids))
+        threads = self._conversations.checkpointer
+        if isinstance(threads, SqlCheckpointer):
+            ids += await asyncio.to_thread(newest_sessions_of, self.tenant, threads, MAX_LISTED)
+        # Most sessions are in both lists, and Temporal's has one entry for each run.
+        return tuple(dict.fromkeys(ids))[:MAX_LISTED]
 
     async def context(self, session: str) -> SessionContext | None:
         """A session's conversation."""

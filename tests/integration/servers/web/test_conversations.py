@@ -150,6 +150,18 @@ async def test_a_page_catches_up_without_asking_a_worker(served: Served) -> None
     assert shown["turn/2"]["steps"]
 
 
+async def test_an_idle_conversation_is_listed_after_temporals_retention(shop: Shop, idle: ChatClient) -> None:
+    async def is_unlisted() -> bool:
+        return not (await idle.client.count_workflows(f"WorkflowId = '{idle.session}'")).count
+
+    await until(is_unlisted)
+
+    assert await shop.sees("customer-own", "conversations:25", "hello")
+    assert await TemporalSessionReader(idle.client, tenant=idle.tenant).list_sessions() == (idle.session,)
+    for other_tenant in idle.tenant[:-1], idle.tenant.upper():
+        assert await TemporalSessionReader(idle.client, tenant=other_tenant).list_sessions() == ()
+
+
 async def test_an_idle_conversation_has_its_context_and_facts(idle: ChatClient) -> None:
     own, foreign = TemporalSessionReader(idle.client, tenant=idle.tenant), TemporalSessionReader(idle.client)
     put = PutFactRequest(name="city", value="Bonn", expected_version=0)
