@@ -13,7 +13,7 @@ deltas, which omit the messages that a newer checkpoint also contains::
     turn 3    the whole state                                     the next turn reads this one row
 
 A worker can stall in the middle of a write, and finish it after another worker has taken its turn over. The database
-rejects that write by its ``FencingToken``.
+rejects that write by its ``FencingToken``. If the conversation was erased meanwhile, a tombstone rejects it.
 """
 
 import asyncio
@@ -49,6 +49,7 @@ from sqlalchemy import (
     LargeBinary,
     Select,
     Text,
+    bindparam,
     delete,
     func,
     select,
@@ -69,6 +70,9 @@ _MAX_BYTES = 2**29
 """The maximum size of one checkpoint or write. Both databases hold values of up to 1 GB."""
 
 _DELETE_BATCH_SIZE = 100
+
+_TOMBSTONE = ""
+"""The issuer of the fence that marks a thread as erased."""
 
 # Checkpoints are ordered by their ids, byte by byte.
 _Key = Text().with_variant(Text(collation="C"), "postgresql")
@@ -118,6 +122,17 @@ CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, v
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
+
+
+_ERASED_AMONG = (
+    select(_FenceRow.thread)
+    .filter_by(issuer=_TOMBSTONE)
+    .where(_FenceRow.thread.in_(bindparam("threads", expanding=True)))
+)
+
+
+class ThreadErased(CountermandError):
+    """A write was rejected, because its thread has been erased."""
 
 
 class FencingToken(NamedTuple):
@@ -336,10 +351,12 @@ class SqlCheckpointer(ThreadedCheckpointer):
         return rows
 
     def store(self, rows: Sequence[SerializedRow]) -> None:
-        """Store rows in one transaction, with the result of storing them one by one."""
+        """Store rows in one transaction, with the result of storing them one by one. Raises ``ThreadErased``."""
         by_statement = self._sealed(rows)
         if by_statement:
             with self._writing() as connection:
+                if erased := connection.scalar(_ERASED_AMONG, {"threads": [*{row.key["thread"] for row in rows}]}):
+                    raise ThreadErased(f"the thread {erased} was erased")
                 for statement, parameters in by_statement.items():
                     connection.execute(statement, parameters)
 
@@ -412,10 +429,20 @@ class SqlCheckpointer(ThreadedCheckpointer):
         for first in range(0, len(threads), _DELETE_BATCH_SIZE):
             batch = threads[first : first + _DELETE_BATCH_SIZE]
             with self._writing() as connection:
-                for table in (_WriteRow, _CheckpointRow, _FenceRow):
+                for table in (_WriteRow, _CheckpointRow):
                     connection.execute(delete(table).where(table.thread.in_(batch)))
+                connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(batch), _FenceRow.issuer != _TOMBSTONE))
         if threads:
             truncate_journal(self._engine)
+
+    def add_tombstone(self, thread: str) -> None:
+        """Reject all further checkpoints of a thread that is about to be erased, until ``remove_tombstone``."""
+        self.with_token(FencingToken(thread, _TOMBSTONE, 0)).fence_earlier_writers()
+
+    def remove_tombstone(self, thread: str) -> None:
+        """Let a new thread have the id of an erased one. This also deletes any token that a late writer has used."""
+        with self._writing() as connection:
+            connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(_ERASED_AMONG)), {"threads": [thread]})
 
     def retire(self, thread: str) -> None:
         """Mark a thread that no turn will continue as idle, so that the next ``delete_idle`` erases it."""

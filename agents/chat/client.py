@@ -259,6 +259,7 @@ class ChatClient:
         if await reopen_session(self.client, self.session):
             return
         await read_session(self.client, self.session)
+        await conversations_of(self.client).free_name(self.session)
         start = SessionInput(
             task_queue=self.task_queue,
             graph=self.graph,

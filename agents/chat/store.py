@@ -14,6 +14,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from langchain_core.runnables import RunnableConfig
@@ -152,6 +153,13 @@ class ConversationStore(Interceptor):
     async def begin_erasure(self, session: str) -> None:
         """Mark a conversation as about to be erased, so that its workflow is never started again."""
         await self._put(session, _SESSION_NAMESPACE, _ERASURE, None)
+
+    async def free_name(self, session: str) -> None:
+        """Let a new conversation be stored under a name that an erased one may have had."""
+        from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+        if isinstance(self.checkpointer, SqlCheckpointer):
+            await _despite_failover(partial(self.checkpointer.remove_tombstone, session))
 
     async def may_reopen(self, session: str) -> bool:
         """Whether a session that has been idle is still stored, and is not being erased."""

@@ -13,7 +13,7 @@ The ids and ends of sagas stay in it, and still stop a late copy of a request (`
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from sqlalchemy import Connection, select
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
@@ -27,6 +27,7 @@ from countermand.agents.langgraph.transaction.run_recorder import recordings_of
 from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
+from countermand.cache.sql_checkpointer import SqlCheckpointer, ThreadErased
 from countermand.saga.audit.database import ReceiptRow
 from countermand.saga.audit.log import SaltStore
 from countermand.saga.history.load import load
@@ -58,10 +59,6 @@ from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import FrozenModel, Principal
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.store import records_of
-
-if TYPE_CHECKING:
-    from countermand.cache.sql_checkpointer import SqlCheckpointer
-
 
 _NOT_SAGAS = {RETRY_ACTIVITY, "StoredData"}
 """Workflows that only hold data or deliver it. They are erased, but not counted as sagas."""
@@ -96,7 +93,7 @@ async def forget(
     client: Client,
     redis: RedisConnection,
     salts: SaltStore,
-    threads: "SqlCheckpointer",
+    threads: SqlCheckpointer,
     *,
     user: str,
     tenant: str = "default",
@@ -133,6 +130,7 @@ async def forget(
     logged = await database_of(client).read(partial(_logged_sagas, sagas))
     # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)
+    await bounded_gather(partial(asyncio.to_thread, threads.add_tombstone), sessions)
     await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
     batches = await erase_batches(client, owner)
     await bounded_gather(partial(anonymize_claims, client), recorded)
@@ -155,7 +153,7 @@ async def forget(
     )
 
 
-async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
+async def _stored_sessions(client: Client, threads: SqlCheckpointer, owner: Principal) -> set[str]:
     """Return the user's conversations, also those that Temporal has deleted, unless somebody else now has their ids."""
     stored = await asyncio.to_thread(sessions_of, owner, threads)
     workflows = await bounded_gather(lambda session: describe_workflow(client, session), stored)
@@ -169,7 +167,8 @@ async def _stored_sessions(client: Client, threads: "SqlCheckpointer", owner: Pr
 async def _close(client: Client, store: ConversationStore, session: str) -> None:
     """Make a session refuse further messages, whether it is running or idle."""
     # A workflow that starts after the mark deletes itself. Any earlier one gets the signal.
-    await store.begin_erasure(session)
+    with suppress(ThreadErased):  # An earlier attempt has got further.
+        await store.begin_erasure(session)
     await if_found(client.get_workflow_handle(session).signal(ChatSession.close))
 
 

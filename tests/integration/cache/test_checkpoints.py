@@ -201,6 +201,17 @@ def assert_fences(database: str | Path) -> None:
         (saved,) = saver.list(thread("fenced"))
         assert saved.pending_writes == [("choose", "hotel", "Plaza"), ("extend", "nights", 2)]
 
+        saver.remove_tombstone("fenced")
+        with pytest.raises(CountermandError, match="another run has taken over"):
+            stalled.fence_earlier_writers()
+
+        saver.add_tombstone("fenced")
+        saver.delete_thread("fenced")
+        with pytest.raises(CountermandError, match="was erased"):
+            successor.put_writes(at, [("hotel", "Plaza")], "choose")
+        saver.remove_tombstone("fenced")
+        stalled.put(thread("fenced"), empty_checkpoint(), {}, {})
+
 
 def test_a_writer_that_was_replaced_stores_nothing(tmp_path: Path) -> None:
     assert_fences(tmp_path / "threads.db")

@@ -9,15 +9,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from langgraph.checkpoint.base import empty_checkpoint
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 from typing_extensions import override
 
+from countermand import CountermandError
 from countermand.agents.chat.client import ChatClient, SessionClosed
 from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
 from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
 from countermand.cache.connection import RedisConnection
-from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
 from countermand.cache.values import PutFactRequest, SessionFact
 from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.log import SALTS_FILE, SaltStore
@@ -224,3 +226,28 @@ async def test_a_message_that_races_an_erasure_does_not_bring_the_conversation_b
     await until(is_deleted)
     assert not await reopen_session(idle.client, idle.session)
     assert ([*store.checkpointer.list(None)] == []) == is_finished
+
+
+async def test_a_stalled_worker_stores_nothing_in_an_erased_conversation_whose_name_is_free_again(
+    idle: ChatClient, page_valkey: RedisServer, tmp_path: Path
+) -> None:
+    store = conversations_of(idle.client)
+    turn = await store.read_turn(idle.session, 1)
+    assert turn is not None
+    with (
+        closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+        closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+    ):
+        async with RedisConnection(page_valkey.url, PATIENT) as redis:
+            await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
+
+        stalled = threads.with_token(FencingToken(idle.session, idle.session, 900_001))
+        with pytest.raises(CountermandError, match="was erased"):
+            stalled.put({"configurable": {"thread_id": idle.session}}, empty_checkpoint(), {}, {})
+        with pytest.raises(CountermandError, match="was erased"):
+            await store.write_turn(idle.session, 1, turn)
+        assert [*threads.list(None)] == []
+        stalled.fence_earlier_writers()
+
+    again = await idle.result(await idle.say(SendMessageRequest(text="hello", by="ada")))
+    assert (again.turn, again.ending) == (1, "no_effect")
