@@ -140,6 +140,12 @@ class GeneratedValueMap:
         trial._pairs = self._pairs.copy()  # noqa: SLF001 - our own class
         return trial.learn(recorded, current, tool)
 
+    def guessed_ids(self) -> list[str]:
+        """Return the changed numbers, such as ``41 to 42``, that were taken for ids although nothing names them so."""
+        numbers = [text for text in self._pairs if text.isdecimal() and not _TIMESTAMP.fullmatch(text)]
+        unnamed = [(old, pair.current) for old in numbers for pair in self._pairs[old] if not pair.words & _ID_WORDS]
+        return [f"{old} to {new}" for old, new in dict.fromkeys(unnamed)]
+
     def is_same_change(self, recorded: str, current: str, new_ids: Collection[str]) -> bool:
         """Compare two changes of the providers' state. Only a counter among ``new_ids`` may differ."""
         old_text, new_text = self._without_volatile(recorded, current)

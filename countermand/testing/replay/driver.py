@@ -357,6 +357,8 @@ class ReplayDriver:
             yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
         if steering := sorted(self.bundle.without_commands):
             yield f"Not tested: the Commands of {', '.join(steering)}. --record-again adds them to the bundle."
+        if guessed := run.player.replacements.guessed_ids():
+            yield f"Not tested: numbers in the results of writes have changed, as ids would: {', '.join(guessed)}."
         yield from changed_prompts(self.bundle, run.actual)
 
 

@@ -40,6 +40,7 @@ def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book table
     @compensable(undo=lambda _: None)
     def book(day: str, covers: int) -> dict[str, object]:
         generated = {"booking_id": uuid.uuid4().hex, "created_at": datetime.now(UTC).isoformat()}
+        generated |= {name: str(bugs[name]) for name in ("points", "table_id") if name in bugs}
         return {"day": bugs.get("day", day), "covers": bugs.get("covers", covers), **generated}
 
     tools: list[Callable[..., object] | Any] = [quote, book]
@@ -58,6 +59,17 @@ async def test_a_real_result_may_differ_only_in_ids_and_times(sagas: Countermand
         bugs[field] = value
         with pytest.raises(AssertionError, match=rf"{name}\(.*\) has another result"):
             replay_bundle(graph, path, recorded=["*", "!*"])
+
+
+async def test_a_changed_number_that_is_only_guessed_to_be_an_id_gives_a_note(sagas: Countermand) -> None:
+    bugs: dict[str, object] = {"points": 120, "table_id": 41}
+    graph = diner(sagas, bugs)
+    path = await recorded(sagas, graph, "A table")
+
+    bugs["table_id"] = 42
+    assert "as ids would" not in str(replay_bundle(graph, path, recorded=["*", "!*"]))
+    bugs["points"] = 130
+    assert "as ids would: 120 to 130." in str(replay_bundle(graph, path, recorded=["*", "!*"]))
 
 
 async def test_a_changed_prompt_gives_a_note_and_another_date_does_not(sagas: Countermand) -> None:
