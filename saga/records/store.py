@@ -285,7 +285,7 @@ class SagaRecordStore(ClosedSagaStore):
             if not backlog.versions:
                 return key
             by_leaf = {version.leaf: await _index_entries(client, key, version) for version in backlog.versions}
-            await self._write(partial(words.add, backlog.key, by_leaf))
+            await self._write(partial(words.add, by_leaf))
             first_leaf = max(by_leaf) + 1
 
     async def by_end(

@@ -115,12 +115,10 @@ def create(key: bytes, connection: Connection) -> None:
         connection.execute(insert(WordIndexRow).values(next_leaf=0, key=key))
 
 
-def add(key: bytes, by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
-    """Add the digests of a backlog's versions, unless the index was emptied meanwhile. This can be repeated."""
-    next_leaf = connection.scalar(select(WordIndexRow.next_leaf).filter_by(key=key))
-    if next_leaf is None:
-        return
-    connection.execute(update(WordIndexRow).values(next_leaf=max(next_leaf, max(by_leaf) + 1)))
+def add(by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
+    """Add the digests of a backlog's versions. This can be repeated."""
+    next_leaf = max(by_leaf) + 1
+    connection.execute(update(WordIndexRow).where(WordIndexRow.next_leaf < next_leaf).values(next_leaf=next_leaf))
     connection.execute(delete(WordRow).where(WordRow.word.in_(by_leaf)))
 
     # The records are looked up again, since one may have been erased meanwhile.
