@@ -270,7 +270,7 @@ async def test_an_erasure_reaches_the_lines_of_a_batch_that_another_user_has_con
 
     async def run_as(user: str, file: dict[str, str], tenant: str = "Acme Ltd") -> bool:
         settings = BatchSettings(graph=shop.graph, principal=Principal(user=user, tenant=tenant))
-        queue = batches.queue_of_batches(shop.sagas.task_queue)
+        queue = queue_of_batches(shop.sagas.task_queue)
         has_work = await batches.start(client, shop.batch, lines_of(file), settings, task_queue=queue)
         await finish(shop)
         return has_work

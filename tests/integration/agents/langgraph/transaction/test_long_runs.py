@@ -39,7 +39,10 @@ class Bank:
         self.log: list[str] = []
 
         @compensable(
-            undo=lambda call: self.recall(str(call.reference)), undo_by="reference", probe=lambda _: self.answer
+            undo=lambda call: self.recall(str(call.reference)),
+            undo_by="reference",
+            probe=lambda _: self.answer,
+            probe_by="reference",
         )
         def pay(what: str) -> dict[str, int] | Pending:
             self.log.append(f"pay {what}")
