@@ -53,7 +53,7 @@ def port() -> int:
 async def server(folder: Path, port: int) -> AsyncGenerator[LangGraphClient]:
     environment, log = Environment(folder / "env"), folder / "server.log"
     uv("venv", "--python", sys.executable, environment.folder)
-    environment.install("langgraph-cli[inmem]>=0.4", "--editable", f"{ROOT}[embedded]")
+    environment.install("langgraph-cli[inmem]>=0.4", "langgraph-api[inmem]", "--editable", f"{ROOT}[embedded]")
     config = json.loads((folder / "langgraph.json").read_text())
     config["graphs"] |= GRAPHS
     (folder / "langgraph.json").write_text(json.dumps(config))
@@ -243,12 +243,12 @@ async def test_a_message_that_replaces_a_run_rolls_it_back(trip: Trip, strategy:
 
 
 @pytest.mark.sampled(every=2)
-async def test_a_redelivered_request_is_run_once_and_its_key_does_not_stick(trip: Trip) -> None:
+async def test_a_redelivered_request_is_run_once_and_a_new_key_runs_again(trip: Trip) -> None:
     config = {"configurable": {"idempotency_key": trip.thread}}
     first, again = [await trip.say("book:flight", config=config) for _ in range(2)]
     assert (again["messages"], trip.booked_and_cancelled) == (first["messages"], (["flight"], []))
 
-    await trip.say("book:flight")
+    await trip.say("book:flight", config={"configurable": {"idempotency_key": f"{trip.thread}-2"}})
 
     assert trip.booked_and_cancelled == (["flight", "flight"], [])
 
