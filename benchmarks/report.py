@@ -79,15 +79,18 @@ SECTIONS = {
         Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
     ),
     "Batches, plans and locks": (
-        Figure("A batch, instant model: throughput", "batch.py", "throughput_ratio", 0.75),
+        Figure("A batch, instant model: throughput", "batch.py --lines 192", "throughput_ratio", 0.75),
         Figure(
-            "A batch, 500 ms model: throughput", "batch.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95
+            "A batch, 500 ms model: throughput",
+            "batch.py --model-ms 500 --concurrency 6 --lines 18",
+            "throughput_ratio",
+            0.95,
         ),
-        Figure("A plan: latency", "saga.py", "p50_ratio"),
-        Figure("A plan: throughput", "saga.py", "throughput_ratio"),
-        Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
-        Figure("Locks on separate keys: throughput", "contention.py", "locked_throughput_ratio", 0.7),
-        Figure("A free lock: latency", "contention.py", "lock_ratio", 1),
+        Figure("A plan: latency", "saga.py --quick", "p50_ratio"),
+        Figure("A plan: throughput", "saga.py --quick", "throughput_ratio"),
+        Figure("A chat among waiting sagas: p95", "waiting.py --quick", "p95_ratio", 1.2),
+        Figure("Locks on separate keys: throughput", "contention.py --quick", "locked_throughput_ratio", 0.7),
+        Figure("A free lock: latency", "contention.py --quick", "lock_ratio", 1),
     ),
     "Commands and MCP": (
         Figure("`saga list`", "commands.py", "saga_list_ratio", 3, floor="floor_ratio"),
