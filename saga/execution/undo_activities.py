@@ -316,7 +316,7 @@ async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel) 
     if tool.preview is not None:
         return await tool.preview(call, args)
 
-    if await finds_effect(tool, call, args) is False:
+    if await finds_effect(tool, call, args, only_own=True) is False:
         # Say a booking was moved to another day. A probe by values misses it now, just as if it had been cancelled.
         if not tool.probes_by_values:
             return UndoPreview(is_gone=True)

@@ -201,6 +201,28 @@ def test_a_revocation_does_not_report_a_moved_booking_as_undone(sagas: Counterma
     assert (days, paid) == ({"Tuesday"}, [80])
 
 
+def test_a_revocation_spares_an_equal_booking_that_staff_have_made_in_place_of_its_own(sagas: Countermand) -> None:
+    bookings: dict[str, str] = {}
+
+    def find(call: Call) -> Matches:
+        return Matches({id_: {"day": day} for id_, day in bookings.items() if day == call.args["day"]})
+
+    @compensable(undo=lambda _: bookings.clear(), probe=find)
+    def book(day: str) -> dict:
+        bookings["own"] = day
+        return {"day": day}
+
+    with Countermand(book, settings=sagas.settings, name=uuid.uuid4().hex) as calendar:
+        with calendar.transaction() as saga:
+            book("Monday")
+        bookings["of staff"] = bookings.pop("own")
+
+        with pytest.raises(NotRevocable, match="was changed or undone since"):
+            calendar.revoke(saga.id, by="ada", reason="a mistake")
+
+    assert bookings == {"of staff": "Monday"}
+
+
 class Payment(BaseModel):
     amount: Money
 
