@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from sqlalchemy import Connection
 
 from countermand.agents.batch.lines import MAX_LINES, BatchLine, InvalidBatchLine
-from countermand.agents.batch.snapshot import with_lost_attempts
+from countermand.agents.batch.snapshot import lines_of_0_6, with_lost_attempts
 from countermand.agents.batch.state import BatchItem, BatchSettings
 from countermand.agents.batch.store import StoredBatch, no_check
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -148,7 +148,7 @@ def _why_refused(item: BatchItem, line: BatchLine) -> str:
         return f"{line.shown_id!r} has run with another user or configuration: pass the same options as before"
     if item.state in {TurnOutcome.UNDECLARED, TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
         advice = "check its effect, and give the line a new id"
-        return f"{line.shown_id!r} has called an undeclared tool in saga {saga}: {advice}"
+        return f"{line.shown_id!r} may have called an undeclared tool in saga {saga}: {advice}"
     statuses = {
         TurnOutcome.COMMITTED: "was already executed",
         TurnOutcome.KEPT: "was partly executed",
@@ -181,6 +181,8 @@ async def duplicate_check(
     added |= {item.request: item.line for item in queued}
     sagas = await records_of(batch.client).with_effects_for([*added], settings.principal.tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]
+    old_lines = await lines_of_0_6(batch.client, settings.principal.stored.tenant, added)
+    recorded += [(item.batch, item.identity) for item in old_lines]
     executed = [outcome for outcome in TurnOutcome if outcome.executed]
 
     def check(connection: Connection) -> None:

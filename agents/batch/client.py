@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 from sqlalchemy import ColumnElement
@@ -147,7 +146,7 @@ async def start(
     try:
         known = await read_snapshot(client, batch_id, ALL)
         batch = known.stored
-        items = await bounded_gather(partial(with_undeclared_calls, client), known.items)
+        items = await with_undeclared_calls(client, known)
     except BatchNotFound:
         if erased := await records_of(client).erased_sagas(f"{batch_id}/"):
             raise BatchConflict(
@@ -203,7 +202,7 @@ async def resume(
     known = await read_snapshot(client, batch_id, JobItemRow.state.in_(retry), IS_QUEUED_BUT_CANCELLED)
     await _run_unless_restored(known.stored)
     settings = known.state.settings.model_copy(update={"limit": None, **(changes or {})})
-    items = await bounded_gather(partial(with_undeclared_calls, client), known.items)
+    items = await with_undeclared_calls(client, known)
     items = [item.retried_after(retry) for item in items]
     check = await duplicate_check(known.stored, items, settings)
     try:

@@ -47,7 +47,7 @@ class BatchLine(FrozenModel):
         user: The user on whose behalf it runs, in place of the batch's.
         configurable: Values for the graph's ``config["configurable"]``.
         context: Values for the graph's runtime context.
-        known_as: The ``request_digest`` that the same row of its file has in an earlier batch, with another wording.
+        known_as: The ``request_digest`` of its row in another spelling or wording, by which batches recognize it.
         label: The id that the file gives, if that can't be a part of a saga's id.
         cells: Its row, for the batch's result.
         problem: Why it can't run, if it can't.

@@ -4,8 +4,8 @@ A line's saga can be ahead of its row: it has ended while no worker served the b
 Such rows are marked as ``may_be_outdated``, and only they are compared with their sagas.
 """
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -22,18 +22,20 @@ from countermand.agents.batch.outcomes import (
     recorded_outcome,
 )
 from countermand.agents.batch.state import BatchItem, BatchState, BatchStatus
-from countermand.agents.batch.store import MAY_BE_OUTDATED, StoredBatch, load_batch
+from countermand.agents.batch.store import MAY_BE_OUTDATED, StoredBatch, load_batch, load_states
 from countermand.agents.chat.line_waits import LINE_WAITS, BatchLineWait
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.audit.database import JobItemRow
 from countermand.saga.history.restore_markers import termination_reason
-from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
+from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.ids import BATCH
-from countermand.saga.model.reports import RollbackCause
+from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.records.store import records_of
 
 _NO_WORKFLOW = "its workflow was stopped"
+_UNDONE = (TurnOutcome.COMPENSATED, TurnOutcome.REVOKED)
 
 
 class ObservedLine(NamedTuple):
@@ -121,18 +123,36 @@ async def with_lost_attempts(client: Client, batch_id: str, items: Iterable[Batc
     return [*by_id.values()]
 
 
-async def with_undeclared_calls(client: Client, item: BatchItem) -> BatchItem:
-    """Mark a line that seems undone, if it has called an undeclared tool.
+async def with_undeclared_calls(client: Client, batch: BatchSnapshot) -> list[BatchItem]:
+    """A batch's lines, of which those are marked that seem undone, but may have called an undeclared tool.
 
-    A revoked line's outcome does not show that, and neither does that of a line which 0.6 has rolled back.
+    A revoked line's outcome does not show such a call, and neither does that of a line which 0.6 has rolled back.
     """
-    if item.state not in {TurnOutcome.COMPENSATED, TurnOutcome.REVOKED}:
-        return item
-    match await read_result(client, item.saga, LineResult), await read_closed(client, item.saga):
-        case (LineResult(undeclared=True), _) | (_, ClosedSaga(cause=RollbackCause(undeclared=[_, *_]))):
-            return item.model_copy(update={"has_called_undeclared": True})
-        case _:
+
+    async def checked(item: BatchItem) -> BatchItem:
+        if item.state not in _UNDONE:
             return item
+        result = await read_result(client, item.saga, LineResult)
+        record = await read_closed(client, item.saga)
+        cause = record.cause if record else None
+        has_called = bool(result and result.undeclared) or bool(cause and cause.undeclared)
+        # 0.6 has noted such calls only in the result, and in the cause of a rollback that the saga itself has made.
+        has_own_cause = cause is not None and cause.kind not in {CauseKind.TERMINATED, CauseKind.REVOKED}
+        is_unknown = batch.state.is_from_0_6 and result is None and not has_own_cause
+        return item.model_copy(update={"has_called_undeclared": True}) if has_called or is_unknown else item
+
+    return await bounded_gather(checked, batch.items)
+
+
+async def lines_of_0_6(client: Client, tenant: str, requests: Collection[str]) -> list[BatchItem]:
+    """Those lines with these digests that 0.6 has run, and that may have effects although their rows don't say so."""
+    lines: list[BatchItem] = []
+    for state in await load_states(client, tenant):
+        if state.is_from_0_6:
+            batch = await read_snapshot(client, state.id, JobItemRow.state.in_(_UNDONE))
+            asked_for = replace(batch, items=[item for item in batch.items if item.identity in requests])
+            lines += await with_undeclared_calls(client, asked_for)
+    return [item for item in lines if item.has_called_undeclared]
 
 
 async def _with_record(client: Client, item: BatchItem, attempt: int) -> BatchItem:

@@ -68,7 +68,7 @@ class BatchItem(FrozenModel):
         is_requeued: Whether it is to get another attempt.
         is_omitted: Whether the latest file lacks it.
         cancel_reason: Why its running attempt has to roll back, if it has to.
-        has_called_undeclared: Whether an attempt that was undone has called a tool that no undo reaches.
+        has_called_undeclared: Whether an attempt that was undone may have called a tool that no undo reaches.
     """
 
     batch: str
@@ -347,6 +347,11 @@ class BatchState(FrozenModel):
     def lines(self) -> int:
         """How many lines have run, or are to run."""
         return self.counts.total() - self.counts[WITHDRAWN] - self.counts[INVALID]
+
+    @property
+    def is_from_0_6(self) -> bool:
+        """Whether release 0.6 or an earlier one has started it."""
+        return self.created is None
 
     @property
     def has_work(self) -> bool:

@@ -1,19 +1,23 @@
 """Recognizes the rows of a file that an earlier batch has turned into other requests.
 
-Say a user adds "please" to the prompt, and runs the same file again. Each line now has another text, and so another
-digest. So the file is also read with the wordings of the application's earlier batches. If one of them gives a digest
-that a stored line has, the new line is ``known_as`` that digest, and the check for duplicates takes the two for one.
+Say a user adds "please" to the prompt, or saves the file in a spreadsheet, and runs it again. Each line now has another
+text, and so another digest. So the file is also read in other spellings, and with the wordings of the application's
+earlier batches. If that gives a digest that a stored line has, the new line is ``known_as`` that digest, and the check
+for duplicates takes the two for one. Any other line is known by its plain spelling.
 """
 
 import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 
 from temporalio.client import Client
 
 from countermand.agents.batch.batch_file import BatchFile, LineReader, fields_in
 from countermand.agents.batch.lines import BatchInvalid, BatchLine
 from countermand.agents.batch.sheets import Sheet, field_name
+from countermand.agents.batch.spellings import plainly_spelled, with_iso_dates
 from countermand.agents.batch.state import BatchState
 from countermand.agents.batch.store import load_batch, load_states
 from countermand.agents.batch.templates import Wording, distinct
@@ -25,23 +29,39 @@ from countermand.saga.records.shared_database import database_of
 
 async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_queue: str) -> list[BatchLine]:
     """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording."""
-    wordings = [file.wording]
+    wordings: list[Wording] = []
     for state in await load_states(client, stored_name(tenant)):
         # If another application makes other requests of the same rows, it does another job with them.
         if state.task_queue == task_queue:
             wordings += state.settings.wordings or await _inferred_wordings(client, state, file)
 
-    numbers: dict[str, int] = {}
-    for earlier in distinct(wordings)[1:]:
-        # The wording of another kind of file names columns that this one lacks.
-        with suppress(BatchInvalid):
-            numbers |= await asyncio.to_thread(_numbers_by_request, file.sheet, earlier)
-    stored = await database_of(client).read(partial(jobs.stored_requests, [*numbers]))
-    known_as = {numbers[request]: request for request in sorted(stored)}
+    own, earlier = await asyncio.to_thread(_readings_of, file, wordings)
+    stored = await database_of(client).read(partial(jobs.stored_requests, [*earlier]))
+    known_as = {number: request for request, number in own.items()}
+    known_as |= {earlier[request]: request for request in sorted(stored)}
     return [
         line.model_copy(update={"known_as": known_as[line.number]}) if line.number in known_as else line
         for line in file.lines
     ]
+
+
+def _readings_of(file: BatchFile, wordings: Sequence[Wording]) -> tuple[dict[str, int], dict[str, int]]:
+    """The rows' numbers by their digests: in the plain spelling, and in all that an earlier batch may have stored."""
+    plain = plainly_spelled(file.sheet)
+    is_plain = plain == file.sheet
+    own = {} if is_plain else _numbers_by_request(plain, file.wording)
+    if not wordings:
+        return own, {}
+
+    # The lines of 0.6 are known as they were written.
+    sheets = [plain] if is_plain else [plain, file.sheet]
+    sheets += [sheet for sheet in with_iso_dates(plain) if sheet != plain]
+    earlier: dict[str, int] = {}
+    for sheet, wording in [*product(sheets, distinct([file.wording, *wordings]))][1:]:
+        # The wording of another kind of file names columns that this one lacks.
+        with suppress(BatchInvalid):
+            earlier |= _numbers_by_request(sheet, wording)
+    return own, earlier
 
 
 def _numbers_by_request(sheet: Sheet, wording: Wording) -> dict[str, int]:
@@ -57,11 +77,16 @@ async def _inferred_wordings(client: Client, state: BatchState, file: BatchFile)
         return [without_prompt]
     line = (await load_batch(client, state.id, JobItemRow.position == 0)).items[0].line
     cells = next((row.cells for row in file.sheet.rows if row.number == line.number), ())
-    values = dict(zip(map(field_name, file.sheet.header), cells, strict=False))
-    prompt = line.text
-    for field in dict.fromkeys(fields_in([file.wording.text])):
-        value = str(values.get(field, "")).strip()
-        if not value or value not in prompt:
-            return [without_prompt]
-        prompt = prompt.replace(value, f"{{{field}}}", 1)
-    return [without_prompt, Wording(prompt=prompt, templates=templates)]
+    values = {field_name(name): str(cell).strip() for name, cell in zip(file.sheet.header, cells, strict=False)}
+    # A short value of an unused column may be in the text by chance, so today's fields are also tried alone.
+    in_use = {field: values.get(field, "") for field in fields_in([file.wording.text])}
+    prompts = [_with_placeholders(line.text, fields) for fields in (in_use, values)]
+    return [without_prompt, *(Wording(prompt=prompt, templates=templates) for prompt in prompts if prompt != line.text)]
+
+
+def _with_placeholders(text: str, values: Mapping[str, str]) -> str:
+    """Put each field in the place of its value. The longest comes first, since "1" is also a part of "1041"."""
+    for field in sorted(values, key=lambda field: -len(values[field])):
+        if values[field]:
+            text = text.replace(values[field], f"{{{field}}}", 1)
+    return text

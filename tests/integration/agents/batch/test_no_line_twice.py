@@ -17,12 +17,14 @@ from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, L
 from countermand.agents.batch.batch_file import read_batch
 from countermand.agents.batch.launch import start_file
 from countermand.agents.batch.state import FAILED, BatchSettings
+from countermand.agents.batch.store import load_batch
 from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.testing.servers import until
+from countermand.testing.servers import new_namespace, until
 from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
+from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import Desk, chain, simulated_settings
 
 WITH_IDS = "id,order,customer\na,1041,ada\nb,1042,bob\n"
@@ -35,6 +37,14 @@ POLITE = Wording(prompt="refund {order}, please")
 async def shop(tmp_path: Path) -> AsyncGenerator[Shop]:
     async with open_shop(simulated_settings(tmp_path)) as opened:
         await opened.start_worker()
+        yield opened
+
+
+@pytest.fixture
+async def real_shop(tmp_path: Path) -> AsyncGenerator[Shop]:
+    host, namespace = await asyncio.to_thread(new_namespace)
+    settings = simulated_settings(tmp_path).model_copy(update={"temporal_host": host, "namespace": namespace})
+    async with open_shop(settings) as opened:
         yield opened
 
 
@@ -73,14 +83,45 @@ async def test_a_row_is_recognized_in_another_wording(shop: Shop, content: str, 
     assert shop.ordered == ["refund 1041", "refund 1042"]
 
 
+@pytest.mark.parametrize(
+    ("written", "saved"),
+    [
+        ("12.50", "12.5"),
+        ("00417", "417"),
+        ("+4930123", "4930123"),
+        ("true", "TRUE"),
+        ("2027-01-05", "1/5/2027"),
+        ("2027-01-05", "05.01.27"),
+        ("1987-01-05 09:30:00", "1/5/1987 9:30"),
+        ("05/01/2027", "5/1/27"),
+    ],
+)
+async def test_a_row_is_recognized_after_a_spreadsheet_has_saved_it(shop: Shop, written: str, saved: str) -> None:
+    await run_file(shop, f"order,customer\n{written},ada\n", PLAIN)
+
+    with pytest.raises(DuplicateLines):
+        await run_file(shop, f"order,customer\n{saved},ada\n", PLAIN)
+
+    assert shop.ordered == [f"refund {written}"]
+
+
+@pytest.mark.parametrize("cells", [("2027-01-02", "2027-02-01"), ("1/2/2027", "2/1/2027"), ("10", "100")])
+async def test_a_row_with_another_day_or_amount_runs(shop: Shop, cells: tuple[str, str]) -> None:
+    for cell in cells:
+        await run_file(shop, f"order,customer\n{cell},ada\n", PLAIN)
+
+    assert shop.ordered == [f"refund {cell}" for cell in cells]
+
+
 @pytest.mark.parametrize("content", [WITH_IDS, WITHOUT_IDS], ids=["with ids", "without ids"])
+@pytest.mark.parametrize("reworded", [POLITE, Wording(prompt="refund {customer}")], ids=["words", "field"])
 async def test_a_batch_that_has_not_stored_its_wording_is_recognized_by_its_first_line(
-    shop: Shop, content: str
+    shop: Shop, content: str, reworded: Wording
 ) -> None:
     await run_file(shop, content, PLAIN, stores_wording=False)
 
     with pytest.raises(DuplicateLines, match="2 lines of this file"):
-        await run_file(shop, content, POLITE)
+        await run_file(shop, content, reworded)
 
     assert shop.ordered == ["refund 1041", "refund 1042"]
 
@@ -209,6 +250,25 @@ async def test_a_terminated_line_remembers_an_undeclared_tool_after_its_last_ste
     assert (report.state, report.cause.undeclared, desk.booked) == ("partly_compensated", ("pay_bonus",), [])
     assert await duplicates_of(client, "renamed", lines_of({"a": "bonus"}), BatchSettings(graph=shop.graph)) == ["a"]
     assert not await batches.resume(client, shop.batch, retry=FAILED)
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+async def test_a_revoked_line_of_0_6_runs_again_only_while_its_history_shows_all_its_calls(
+    real_shop: Shop, has_history: bool
+) -> None:
+    shop = real_shop
+    client = await shop.client()
+    await shop.run({"a": "lamp"})
+    await shop.revoke_all()
+    stored = await load_batch(client, shop.batch)
+    await stored.save(command=lambda state: state.model_copy(update={"created": None}))
+    if not has_history:
+        await delete_history(client, f"{shop.batch}/a")
+
+    duplicates = await duplicates_of(client, "renamed", lines_of({"a": "lamp"}), BatchSettings(graph=shop.graph))
+    await shop.run({"a": "lamp"}, retry={TurnOutcome.REVOKED})
+
+    assert (duplicates, shop.ordered) == (([], ["lamp"]) if has_history else (["a"], []))
 
 
 async def has_settled(sagas: Countermand, saga: str) -> bool:
