@@ -11,7 +11,7 @@ from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
 from countermand.agents.chat.turn_io import TurnResult
-from countermand.agents.langgraph.calls.step_call import log_pending
+from countermand.agents.langgraph.calls.waits import log_pending
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import blocking
 from countermand.saga.history.temporal_queries import unreachable_means

@@ -12,26 +12,22 @@ During a request, the saga hands each attempt back to the caller, where the tool
 import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from functools import partial
 
 from langgraph.errors import GraphInterrupt
-from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.approvals import (
     REPEAT,
     AnsweredApproval,
-    ApprovalRequestRef,
     EditDecision,
     ReviewDecision,
-    TextApprovalPrompt,
-    interrupt_for,
-    text_interrupt_for,
 )
 from countermand.agents.langgraph.calls import results
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallStatus
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.calls.tool_runner import ToolRunner
+from countermand.agents.langgraph.calls.waits import CallWaits
 from countermand.agents.langgraph.internals import is_pause, skip_resume_values
 from countermand.agents.langgraph.table.attempts import ToolAttemptResult
 from countermand.agents.langgraph.table.rows import CallRecord, CallSite, ToolTraits
@@ -46,9 +42,8 @@ from countermand.agents.langgraph.tool_arguments import (
 from countermand.agents.langgraph.transaction.earlier_sagas import is_call
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
-from countermand.agents.langgraph.transaction.transaction import Transaction, logger
+from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
-from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -58,7 +53,7 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import for_developer, without_detail
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.tool_descriptor import describe
 from countermand.saga.model.toolset import runs_on_worker, tools_of
 from countermand.saga.model.types import EffectKind, JsonObject
@@ -68,12 +63,6 @@ from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaRe
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import ToolInvocation
 from countermand.tools.declaration import alternatives_in
-
-_LONGEST_BLOCK = timedelta(hours=1)
-"""A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
-
-_POLL_BACKOFF = Backoff(0.1, 5, factor=1.5)
-"""Seconds between two queries of a pending step."""
 
 
 class StepCall:
@@ -254,14 +243,15 @@ class StepCall:
 
         await transaction.threads.mark(caller)
         await transaction.engine.client()
+        waits = CallWaits(transaction, self._task, record)
         while not caller.left:
             reply = await self._send_or_refuse(caller)
             self._reply = reply
             if reply.pending is not None:
                 record.expect_effect()
-                await self._await_pending(reply.pending, caller)
+                await waits.for_provider(reply.pending, caller)
             elif reply.approval is not None:
-                await self._request_approval(reply.approval, caller)
+                await waits.for_approval(reply.approval, caller)
             elif reply.result_in:
                 self._reply = await self._earlier_result(transaction.saga_client.id)
                 return
@@ -368,7 +358,7 @@ class StepCall:
             try:
                 await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
             except GraphInterrupt as pause:
-                # As in ``_suspension``, the task has to pause even if its code swallows this.
+                # As in ``CallWaits``, the task has to pause even if its code swallows this.
                 self._task.pause = self._task.pause or tuple(pause.args[0])
                 raise
 
@@ -564,113 +554,6 @@ class StepCall:
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
 
-    async def _request_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
-        """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
-        if recorder := self._transaction.recorder:
-            await recorder.on_approval_request(approval)
-        served = self._transaction.served
-        task_id = self._task.resumable_id
-        # A served run takes its decisions from the inbox, and not from an answer in the chat.
-        uses_text_approval = self._transaction.options.approvals == "text" and not served
-        # Say a tool runs a subagent on a thread of its own. The subagent's tasks can't pause our run, but the tool's
-        # task can. That is enough for a text approval, which the enclosing tasks raise again when they end.
-        can_pause = any(task.resumable_id for task in self._task.lineage())
-        if uses_text_approval and can_pause:
-            raise await self._suspension(*self._text_approval_interrupts(approval))
-
-        # No task raises the other kinds of approval interrupt again, so they need the call's own task to be resumable.
-        if task_id is None:
-            self._check_may_block(approval)
-        if task_id is None or self._transaction.options.approvals == "inbox" or self._would_repeat_undeclared():
-            await self._await_approval(approval, caller)
-            return
-        if served:
-            # The decision comes from the inbox, and the turn then starts another run.
-            raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
-        self._record.await_approval(ApprovalRequestRef.about(approval))
-        raise await self._suspension(interrupt_for(approval))
-
-    def _check_may_block(self, approval: ApprovalRequest) -> None:
-        """Raise ``CountermandError`` instead of blocking a graph whose caller would never see the approval request."""
-        transaction = self._transaction
-        is_in_block = not self._task.position
-        needs_other_person = approval.requester is not None
-        if transaction.served or is_in_block or needs_other_person or transaction.options.approvals == "inbox":
-            return
-        raise CountermandError(
-            f"{approval.tool} needs an approval, and this run can't be interrupted to ask for it: give the graph a "
-            "checkpointer and a thread_id, wait for 'countermand approvals grant' with wrap(approvals='inbox'), or "
-            "declare the tool with approval='never'"
-        )
-
-    def _would_repeat_undeclared(self) -> bool:
-        """Whether this is a served run that must not pause: the next run would call its undeclared tools again."""
-        served = self._transaction.served
-        return served is not None and bool(served.undeclared)
-
-    def _text_approval_interrupts(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
-        """The interrupts with which the call pauses its task to ask for a plain yes or no.
-
-        A plain yes names no call, so a run prompts only for its first such call. The other calls pause too,
-        and ask when the run is resumed.
-        """
-        own = text_interrupt_for(approval)
-        position = self._task.position
-        run_name = position[0].graph
-        prompt = self._transaction.text_approvals.setdefault(run_name, TextApprovalPrompt(own))
-        is_own_prompt = prompt.interrupt.id == own.id
-        if is_own_prompt:
-            self._record.await_approval(ApprovalRequestRef.about(approval))
-
-        interrupts = prompt.raise_at(position)
-        # A subagent with a thread of its own returns at the interrupt. Each enclosing task then raises it again.
-        for task in self._task.lineage():
-            task.pause = task.pause or interrupts
-        return interrupts
-
-    async def _await_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
-        """Block the call until a person decides in the inbox. Raises if the transaction fails meanwhile."""
-        logger.warning(
-            "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
-            approval.tool,
-            approval.id,
-        )
-        while not caller.left and await self._transaction.saga_client.is_pending(approval.id):
-            self._transaction.check_open()
-
-    async def _await_pending(self, pending: PendingStep, caller: WaitingCaller) -> None:
-        """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
-        transaction = self._transaction
-        shown = {"pending": pending.model_dump(mode="json")}
-        # The URL is a page on which the provider waits for the user, as for the confirmation of a payment.
-        needs_user = bool(pending.url)
-        may_take_long = pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
-        # A served run prefers to give up its worker, since its turn starts another run by itself. A call that is being
-        # recovered is answered as pending only once its caller has waited for long enough.
-        should_pause = transaction.served is not None or needs_user or may_take_long or pending.is_recovery
-        task_id = self._task.resumable_id
-        if should_pause and task_id is not None and not self._would_repeat_undeclared():
-            raise await self._suspension(Interrupt.from_ns(shown, task_id))
-
-        caller.send({"countermand": "pending", "saga": transaction.saga_client.id, **shown})
-        if not transaction.served:  # The chat or batch of a served graph shows it itself.
-            log_pending(pending, transaction.saga_client.id)
-        pauses = _POLL_BACKOFF.seconds()
-        while await transaction.saga_client.still_awaits(pending, after=next(pauses)):
-            if caller.left:
-                raise CallerCancelled
-            transaction.check_open()
-
-    async def _suspension(self, *interrupts: Interrupt) -> GraphInterrupt:
-        """Save the run's state, and return the error that pauses the run.
-
-        Unlike ``interrupt()``, it consumes none of the task's resume values.
-        """
-        await self._transaction.save()
-        # A fallback or an ``except`` around the tool may swallow the error. The task then raises it when it ends.
-        self._task.pause = self._task.pause or interrupts
-        return GraphInterrupt(interrupts)
-
     def _warning(self) -> str:
         """Tell the model what a correction may change, and what is undone without one."""
         record = self._record
@@ -696,17 +579,3 @@ class StepCall:
             f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer, everything in this "
             f"transaction will be undone: {undone}. In that case, don't tell the user that it is done."
         )
-
-
-def is_for_pending(interrupt: Interrupt) -> bool:
-    """Whether a pending step has raised an interrupt."""
-    match interrupt.value:
-        case {"pending": {"key": str(), "step_no": int()}}:
-            return True
-        case _:
-            return False
-
-
-def log_pending(pending: PendingStep, saga_id: str) -> None:
-    """Log why a call blocks. The step's URL is left out, since whoever has it can act in the user's place."""
-    logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)

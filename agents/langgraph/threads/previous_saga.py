@@ -22,7 +22,7 @@ from itertools import takewhile
 
 from langgraph.types import StateSnapshot
 
-from countermand.agents.langgraph.calls.step_call import is_for_pending
+from countermand.agents.langgraph.calls.waits import is_for_pending
 from countermand.agents.langgraph.table.rows import CallRecord
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import (

@@ -17,7 +17,7 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.approvals import is_approval
-from countermand.agents.langgraph.calls.step_call import is_for_pending
+from countermand.agents.langgraph.calls.waits import is_for_pending
 from countermand.agents.langgraph.internals import is_breakpoint
 from countermand.agents.langgraph.options import InterruptMode, OnInterrupt
 from countermand.agents.langgraph.table.run_state import RunState
