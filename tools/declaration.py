@@ -268,12 +268,12 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: ProbeBy, classifie
 
 
 def _as_matches(returned: object, probe_by: ProbeBy, step: StepContext) -> Matches:
-    """Let an amount stand for an id, so that any change of it is a new effect. That holds only under its lock."""
+    """Turn a probe's ``Quantity`` into matches. A change of it shows the call's effect only under its lock."""
     if probe_by != "quantity" or not isinstance(returned, Quantity):
         raise BrokenCallback('ToolDeclarationError: declare probe_by="quantity", and always return a Quantity')
     if not declared_locks(step.locks):
         raise ToolRefused("a value for its lock is missing, so its quantity proves nothing: check it at the provider")
-    return Matches({float(returned.amount): returned.result})
+    return returned.as_matches(step.baseline.earlier if step.baseline else None)
 
 
 def _with_price(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:

@@ -1,11 +1,14 @@
 """What a probe by values returns so that its saga can compare it with what it showed before the call."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, SupportsFloat
 
 from countermand.saga.model.changed_values import short_digest
-from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+
+_DECIMALS = 9
+"""In floating point, 0.3 - 0.2 is not 0.1."""
 
 _MAX_MATCHES = 1_000
 """Each activity of a step carries the digests of the earlier matches."""
@@ -40,7 +43,7 @@ class Matches:
 
     def besides(self, earlier: tuple[str, ...]) -> dict[str, object]:
         """The records by the digests of their ids, without these digests."""
-        by_digest = {short_digest(str(name)): record for name, record in self.records.items()}
+        by_digest = {_digest_of(name): record for name, record in self.records.items()}
         return {digest: record for digest, record in by_digest.items() if digest not in earlier}
 
 
@@ -48,19 +51,35 @@ class Matches:
 class Quantity:
     """An amount that calls add to or take from, such as that of a cart's line. Its lookup must not lag.
 
-    Declare ``probe_by="quantity"``, and name the cart in ``locks``: only then is a changed amount the call's effect.
-    Later calls change it again, so it verifies no undo.
+    Declare ``probe_by="quantity"``, and name the cart in ``locks``. The call has landed if the amount has moved by its
+    ``change``, and is in doubt after any other move. Later calls move it again, so it verifies no undo.
 
     Attributes:
         amount: The present amount; 0 if there is no such line.
         result: What the tool would have returned.
+        change: What this call adds to the amount; negative if it takes from it.
 
     Example::
 
         def find_line(call: Call) -> Quantity:
             line = shop.cart(call.principal.user).get(call.args["sku"], {"quantity": 0})
-            return Quantity(line["quantity"], line)
+            return Quantity(line["quantity"], line, change=call.args["count"])
     """
 
     amount: SupportsFloat
     result: object
+    _: KW_ONLY
+    change: SupportsFloat
+
+    def as_matches(self, earlier: tuple[str, ...] | None) -> Matches:
+        """Let the amount stand for an id. Raises ``ToolRefused`` if another change has moved it since ``earlier``."""
+        amount = float(self.amount)
+        # Adding zero turns -0.0 into 0.0, which has another digest.
+        before_call = round(amount - float(self.change), _DECIMALS) + 0.0
+        if earlier and {_digest_of(amount), _digest_of(before_call)}.isdisjoint(earlier):
+            raise ToolRefused("somebody else has changed its quantity too: check it at the provider")
+        return Matches({amount: self.result})
+
+
+def _digest_of(record_id: object) -> str:
+    return short_digest(str(record_id))

@@ -468,7 +468,7 @@ def _failure_of(error: ActivityError) -> str:
     cause = error.cause
     if isinstance(cause, ApplicationError) and cause.type in {REFUSED, NotRevocable.__name__}:
         return for_developer("it was refused", as_one_line(without_detail(cause.message)))
-    return for_developer("its tool is gone, or has failed", as_one_line(str(cause)))
+    return for_developer("its provider is unavailable, or its tool is gone", as_one_line(str(cause)))
 
 
 async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:

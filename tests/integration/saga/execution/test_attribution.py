@@ -212,7 +212,7 @@ def cart_of(items: set[str], *faults: Fault, **options: Any) -> Any:
 
     @compensable(
         undo=lambda call: items.discard(f"{call.key} 1"),
-        probe=lambda _: Quantity(len(items), "added"),
+        probe=lambda _: Quantity(len(items), "added", change=1),
         probe_by="quantity",
         locks="cart:{args.what}",
         **RAISES | PROMPT,
@@ -239,6 +239,27 @@ def test_a_quantity_is_added_to_a_cart_once(sagas: Countermand, fault: Fault) ->
     assert (report.state, len(items)) == ("committed", 3)
 
 
+@pytest.mark.parametrize(("stock_after", "state"), [(0.1, "committed"), (10.3, "needs_attention")])
+def test_only_a_calls_own_change_of_a_quantity_is_its_effect(
+    sagas: Countermand, stock_after: float, state: str
+) -> None:
+    stock = [0.3]
+
+    @irreversible(
+        approval="never",
+        probe=lambda _: Quantity(stock[-1], None, change=-0.2),
+        probe_by="quantity",
+        locks="stock:{args.what}",
+        **PROMPT,
+    )
+    def take(what: str) -> None:
+        """Take from the stock."""
+        stock.append(stock_after)
+        raise TimeoutError(what)
+
+    assert (run(sagas, take, uuid.uuid4().hex).state, stock) == (state, [0.3, stock_after])
+
+
 def test_a_quantity_needs_a_lock() -> None:
     with pytest.raises(ToolDeclarationError, match="needs locks="):
         Shop().tool(probe_by="quantity")
@@ -256,7 +277,7 @@ def test_a_siblings_change_of_a_quantity_is_not_taken_for_a_lost_payout(sagas: C
 
     @irreversible(
         approval="never",
-        probe=lambda _: Quantity(sum(moves), "paid"),
+        probe=lambda _: Quantity(sum(moves), "paid", change=-5),
         probe_by="quantity",
         locks=lock,
         lands_within=timedelta(seconds=2),
