@@ -74,8 +74,8 @@ class VersionedSchema:
         stored = self._usable_version(connection)
         if stored is not None and stored < self.version:
             raise SchemaMismatch(
-                f"its tables have version {stored}, and this program needs {self.version}: start a worker of this "
-                "release, which migrates them"
+                f"its tables have version {stored}, and this program needs {self.version}: stop the processes of the "
+                "earlier release, back the database up, and run 'countermand admin setup'"
             )
 
     def migrate(self, connection: Connection) -> None:

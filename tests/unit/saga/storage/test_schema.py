@@ -71,7 +71,7 @@ def test_a_newer_release_migrates_the_tables_and_the_older_one_then_refuses_them
     path = tmp_path / "100% of orders.db"
     open_database(path, orders(tmp_path, 5), create=True).dispose()
     execute(path, "INSERT INTO orders VALUES (7)")
-    with pytest.raises(AuditError, match="have version 5, and this program needs 6: start a worker"):
+    with pytest.raises(AuditError, match="have version 5, and this program needs 6: stop the processes"):
         open_database(path, orders(tmp_path, 6), create=False)
 
     open_database(path, orders(tmp_path, 6), create=True).dispose()
