@@ -15,9 +15,11 @@ An undo by an id or a key hits only its own effect. Its locks don't matter, so o
 A later step no longer relies on anything once its probe proves it gone, as after staff have undone it by hand.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import itemgetter
+from typing import NamedTuple
 
 from pydantic import JsonValue
 from temporalio import activity
@@ -33,12 +35,14 @@ from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import BATCH_QUEUE
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.reports import LASTING, SagaState
-from countermand.saga.model.serialization import kind_of, leaves_in
+from countermand.saga.model.serialization import canonical, kind_of, leaves_in
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.saga.records.search import effect_terms, ids_in, lock_terms, term
+
+_Path = tuple[str, ...]
 
 
 async def harmed_sagas(tool: ToolSpec, saga: ClosedSaga, step: RecordedStep) -> dict[str, str]:
@@ -71,6 +75,16 @@ def _share_tenant(first: RecordedStep, second: RecordedStep) -> bool:
     return first.call.principal.tenant == second.call.principal.tenant
 
 
+class _Id(NamedTuple):
+    """An id in a call. A field that is only named ``id`` does not say of which ``kind`` it is."""
+
+    value: str
+    kind: str | None
+
+    def may_be_of(self, kinds: set[str | None]) -> bool:
+        return bool(kinds) and (self.kind is None or not kinds.isdisjoint({self.kind, None}))
+
+
 class _Effect:
     """What the undo of a step takes away.
 
@@ -90,18 +104,18 @@ class _Effect:
             self.locks.difference_update(declared_locks(step.call.locks))
             self.terms = lock_terms(self.locks)
         # The locks of an update name its object, whose id is not new.
-        self._ids = {} if tool.is_restorable else self._new_ids(tool)
-        self.id_terms = {term("id", value) for value in self._ids}
+        self._ids = set[_Id]() if tool.is_restorable else self._new_ids(tool)
+        self.id_terms = {term("id", value) for value, _ in self._ids}
 
-    def _new_ids(self, tool: ToolSpec) -> dict[str, str | None]:
+    def _new_ids(self, tool: ToolSpec) -> set[_Id]:
         """The ids that the step has returned, and was not given: the declared ones, or else all that look like ids."""
         # A result that is no object is recorded in the field "result". If it is no id, no call names it as one.
         returned = _ids_in(self._step.result, {"result": "", **self._kinds})
         given = _ids_in(self._step.args, tool.argument_ids)
         # An id may also be given as a text under another name. A number may equal a quantity by chance.
         arguments = [*map(itemgetter(1), leaves_in(self._step.args))]
-        kinds = {*self._kinds.values()} or {*returned.values()}
-        return {id_: kind for id_, kind in returned.items() - given.items() if kind in kinds and id_ not in arguments}
+        kinds = {*self._kinds.values()} or {id_.kind for id_ in returned}
+        return {id_ for id_ in returned - given if id_.kind in kinds and id_.value not in arguments}
 
     async def user_in(self, saga: ClosedSaga) -> RecordedStep | None:
         """The first step of a later saga that relies on this effect."""
@@ -128,19 +142,20 @@ class _Effect:
         tool = served_tools().find(later.tool)
         given = _ids_in(later.args, tool.argument_ids if tool else {})
         # Two orders that both return a ``warehouse_id`` have not made that warehouse.
-        returned = dict(_ids_in(later.result, self._kinds).items() - self._ids.items())
-        for id_ in self._ids.keys() & (given | returned):
-            # Order 7 is not customer 7. But ``pi_7`` is one object, whatever its fields are called.
-            has_same_kind = id_ in given and len({self._ids[id_], given[id_]} - {None}) <= 1
-            if has_same_kind or not id_.isdecimal():
-                return _share_tenant(later, self._step)
-        return False
+        returned = _ids_in(later.result, self._kinds) - self._ids
+        # Order 7 is not customer 7. But ``pi_7`` is one object, whatever its fields are called.
+        texts = {id_.value for id_ in given | returned if not id_.value.isdecimal()}
+        kinds_given = defaultdict[str, set[str | None]](set)
+        for id_ in given:
+            kinds_given[id_.value].add(id_.kind)
+        is_named = any(id_.value in texts or id_.may_be_of(kinds_given[id_.value]) for id_ in self._ids)
+        return is_named and _share_tenant(later, self._step)
 
 
-def _ids_in(value: JsonValue, kinds: Mapping[str, str]) -> dict[str, str | None]:
+def _ids_in(value: JsonValue, kinds: Mapping[str, str]) -> set[_Id]:
     """The ids that a search would find in a value, each with its declared kind, or else that of its field's name."""
     return {
-        id_: kinds.get(field) or kind_of(field)
+        _Id(id_, kinds.get(field) or kind_of(field))
         for field, leaf in leaves_in(value)
         for id_ in ids_in({field: leaf}, set(kinds))
     }
@@ -184,7 +199,7 @@ async def _probe_is_conclusive(tool: ToolSpec, step: RecordedStep) -> bool:
     # No read shows whether a step still relies on a value that it has only set again.
     changed = _changed_fields(step)
     intended = await tool.tracking.intended(step.call, recorded_args(tool, step.args))
-    return changed is not None and changed.issuperset(dict(leaves_in(intended)))
+    return changed is not None and changed.issuperset(dict(_values_by_path(intended)))
 
 
 async def _share_a_field(step: RecordedStep, later: RecordedStep) -> bool:
@@ -197,13 +212,28 @@ async def _share_a_field(step: RecordedStep, later: RecordedStep) -> bool:
         if changed and changed_later is not None and tool.tracking:
             # A snapshot lacks the fields that had their value already.
             intended = await tool.tracking.intended(later.call, recorded_args(tool, later.args))
-            return not changed.isdisjoint({*changed_later, *intended, *dict(leaves_in(intended))})
+            set_later = changed_later.union(dict(_values_by_path(intended)))
+            return bool(changed & _with_parents(set_later) or set_later & _with_parents(changed))
     return changed != set()
 
 
-def _changed_fields(step: RecordedStep) -> set[str] | None:
-    """The names of the innermost fields that an update has changed. None for any other step."""
+def _changed_fields(step: RecordedStep) -> set[_Path] | None:
+    """The paths of the innermost fields that an update has changed. None for any other step."""
     snapshot = step.snapshot
     if snapshot is None or None in (snapshot.before, snapshot.after):
         return None
-    return set(dict(set(leaves_in(snapshot.before)) ^ set(leaves_in(snapshot.after))))
+    return {path for path, _ in set(_values_by_path(snapshot.before)) ^ set(_values_by_path(snapshot.after))}
+
+
+def _values_by_path(value: JsonValue, path: _Path = ()) -> Iterator[tuple[_Path, bytes]]:
+    """Yield the innermost values of an object. As for its undo, a list is one value."""
+    if not isinstance(value, dict):
+        yield path, canonical(value)
+        return
+    for name, inner in value.items():
+        yield from _values_by_path(inner, (*path, name))
+
+
+def _with_parents(paths: set[_Path]) -> set[_Path]:
+    """Some paths, and those of the objects that have them: whoever sets ``billing`` also sets ``billing.city``."""
+    return {path[:length] for path in paths for length in range(1, len(path) + 1)}

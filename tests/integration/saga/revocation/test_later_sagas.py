@@ -44,7 +44,15 @@ OPERATOR = TenantScope()
 class Provider:
     """All that the shop's tools change."""
 
-    account: dict[str, Any] = field(default_factory=lambda: {"plan": "free", "seats": 1})
+    account: dict[str, Any] = field(
+        default_factory=lambda: {
+            "plan": "free",
+            "seats": 1,
+            "ranks": ["a", "b"],
+            "billing": {"city": ""},
+            "shipping": {"city": ""},
+        }
+    )
     cart: list[str] = field(default_factory=list)
     subscriptions: set[str] = field(default_factory=set)
     orders: dict[int, str] = field(default_factory=dict)
@@ -83,6 +91,16 @@ class Shop:
             """Buy the plan for teams."""
             provider.account.update(plan="pro", seats=10)
 
+        @restorable(**account, sets=lambda call: {"ranks": [*call.args["letters"]]})
+        def rank(letters: str) -> None:
+            """Put the ranks into an order."""
+            provider.account["ranks"] = [*letters]
+
+        @restorable(**account, sets=lambda call: {call.args["address"]: {"city": "Oslo"}})
+        def move(address: str) -> None:
+            """Move an address to Oslo."""
+            provider.account[address] = {"city": "Oslo"}
+
         def remove(call: Call) -> None:
             if call.args["what"] in self.refuses_undos_of:
                 raise ToolRefused("it is being packed")
@@ -108,9 +126,9 @@ class Shop:
             return {"order_id": len(provider.orders), "warehouse_id": "north"}
 
         @compensable(undo=lambda _: provider.extras.clear())
-        def wrap_order(order_id: int) -> None:
+        def wrap_order(order_id: int, paper_id: int = 7) -> None:
             """Have an order wrapped."""
-            provider.extras.add(f"wrapping of {order_id}")
+            provider.extras.add(f"wrapping of {order_id} in paper {paper_id}")
 
         @compensable(undo=lambda _: provider.extras.clear())
         def greet(customer_id: int) -> None:
@@ -128,7 +146,7 @@ class Shop:
         def mail_receipt() -> None:
             """Mail a receipt."""
 
-        tools = (set_plan, set_seats, upgrade, add, subscribe, order, wrap_order, greet, pay, mail_receipt)
+        tools = (set_plan, set_seats, upgrade, rank, move, add, subscribe, order, wrap_order, greet, pay, mail_receipt)
         self.tools = {tool.name: tool for tool in tools}
         sagas.add(*tools)
 
@@ -171,6 +189,8 @@ RELIANCES = pytest.mark.parametrize(
         pytest.param("add:lamp", "add:lamp", id="the same lock"),
         pytest.param("subscribe:news", "subscribe:news", id="an equal call"),
         pytest.param("order", "wrap_order:1", id="its id"),
+        pytest.param("order", "wrap_order:1:1", id="its id beside an equal one of another kind"),
+        pytest.param("rank:ba", "rank:ba", id="the same order of a list"),
         pytest.param("pay:invoice", "pay:invoice add:lamp mail_receipt", id="its result"),
     ],
 )
@@ -211,6 +231,7 @@ def test_the_undo_itself_stops_at_a_later_saga(shop: Shop, older: str, later: st
     [
         pytest.param("set_plan:pro", "set_seats:5", "ada", id="another field"),
         pytest.param("set_plan:pro", "set_seats:1", "ada", id="another field that had its value"),
+        pytest.param("move:billing", "move:shipping", "ada", id="a field of that name in another object"),
         pytest.param("add:lamp", "add:lamp", "bob", id="another lock"),
         pytest.param("subscribe:news", "subscribe:offers", "ada", id="another call"),
         pytest.param("order", "order", "ada", id="an undo by id under a shared lock"),
@@ -343,7 +364,7 @@ def test_a_later_saga_that_the_job_leaves_whole_holds_back_the_older_one(shop: S
 
     assert outcomes(preview) == ["conflict", "conflict", "undo"]
     assert outcomes(shop.confirm(preview)) == ["conflict", "conflict", "compensated"]
-    assert shop.provider.account == {"plan": "pro", "seats": 7}
+    assert shop.provider.account == Provider().account | {"plan": "pro", "seats": 7}
 
 
 def test_a_later_saga_whose_undo_fails_holds_back_the_older_one(shop: Shop) -> None:
