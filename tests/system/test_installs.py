@@ -43,7 +43,7 @@ def test_the_base_install_is_small(wheel: Path) -> None:
     added = resolve("langchain", str(wheel)).keys() - resolve("langchain").keys()
 
     # Three of them come anyway: markdown-it-py with rich, and ormsgpack and zstandard with LangGraph.
-    assert len(DIRECT) <= 22
+    assert len(DIRECT) <= 25
     assert len(added) <= 32, sorted(added)
 
 

@@ -25,7 +25,7 @@ async def main(url: str) -> None:
     async def refund(call: Call) -> object:
         return await call_tool(tools["refund_charge"], original_key=call.key, idempotency_key=call.undo_key)
 
-    for name, amount, refusals in (("charge", 5, None), ("charge_in_words", 5000, (ToolException,))):
+    for name, amount, refusals in (("charge", 5, ()), ("charge_in_words", 5000, (ToolException,))):
         # The shop loses three responses. A fourth attempt would get one, and so hide how the error is classified.
         declare = compensable(undo=refund, undo_by="fenced_key", max_attempts=3, refusals=refusals)
         charge = declare(tools[name])
