@@ -4,13 +4,17 @@ A late copy of such a saga's request must not run. An erasure keeps nothing for 
 and its end anyway, and the id of a request's saga is derived from its key.
 """
 
+from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
+
 from pydantic import TypeAdapter
 from sqlalchemy import Connection, exists, func, select
 
 from countermand.saga.audit.database import EntryRow, ReceiptRow, RecordRow
-from countermand.saga.audit.entries import AuditEntry, CloseEntry, RevokeEntry, StepEntry
-from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import EffectKind
+from countermand.saga.audit.entries import AuditEntry, CloseEntry, OutcomeEntry, RevokeEntry, StepEntry, UndoEntry
+from countermand.saga.model.reports import CompensationStatus, SagaState
+from countermand.saga.model.types import CallOutcome, EffectKind
 from countermand.saga.records.timestamps import microseconds
 
 _ENTRY = TypeAdapter[AuditEntry](AuditEntry)
@@ -27,22 +31,51 @@ def erased_sagas(prefix: str, since: int, connection: Connection) -> list[str]:
         # A range would depend on the database's collation, and SQLite's LIKE ignores case.
         .where(func.substr(ReceiptRow.saga, 1, len(prefix)) == prefix)
         .where(~exists().where(RecordRow.saga == ReceiptRow.saga))
-        .order_by(EntryRow.leaf, EntryRow.seq)
+        .order_by(ReceiptRow.saga, EntryRow.leaf, EntryRow.seq)
     )
-    written: set[str] = set()
-    revoked: set[str] = set()
-    counting: set[str] = set()
-    for saga_id, body in rows:
-        match _ENTRY.validate_json(body):
+    erased: list[str] = []
+    for saga_id, of_saga in groupby(rows, itemgetter(0)):
+        entries = [_ENTRY.validate_json(body) for _, body in of_saga]
+        if _had_effect(entries) and _still_counts(entries, since):
+            erased.append(saga_id)
+    return sorted(erased)
+
+
+def _had_effect(entries: Iterable[AuditEntry]) -> bool:
+    """Whether a saga has closed with an effect of its own. Only then is it certain to have had a record."""
+    writes: set[str] = set()
+    undone: set[str] = set()
+    for entry in entries:
+        match entry:
             case StepEntry(effect=EffectKind.COMPENSABLE | EffectKind.IRREVERSIBLE):
-                written.add(saga_id)
-            case RevokeEntry():
-                revoked.add(saga_id)
-            # What a person has revoked must not come back with a copy of its request.
-            case CloseEntry(state=SagaState.COMPENSATED) if saga_id not in revoked:
-                counting.discard(saga_id)
-            case CloseEntry(time=closed) if microseconds(closed) >= since:
-                counting.add(saga_id)
+                writes.add(entry.key)
+            case OutcomeEntry(outcome=CallOutcome.REFUSED) | OutcomeEntry(repeated=True):
+                writes.discard(entry.key)
+            case UndoEntry(compensation=CompensationStatus.DONE | CompensationStatus.NOOP):
+                undone.add(entry.key)
+            # A saga may commit after it has undone an optional call. One that is rolled back has a record anyway.
+            case CloseEntry(state=SagaState.COMMITTED) if writes <= undone:
+                pass
+            case CloseEntry() if writes:
+                return True
             case _:
                 pass
-    return sorted(written & counting)
+    return False
+
+
+def _still_counts(entries: Iterable[AuditEntry], since: int) -> bool:
+    """Whether a saga has closed since this time, and not by a complete rollback, after which it may be tried again."""
+    is_revoked = False
+    counts = False
+    for entry in entries:
+        match entry:
+            case RevokeEntry():
+                is_revoked = True
+            # What a person has revoked must not come back with a copy of its request.
+            case CloseEntry(state=SagaState.COMPENSATED) if not is_revoked:
+                counts = False
+            case CloseEntry(time=closed) if microseconds(closed) >= since:
+                counts = True
+            case _:
+                pass
+    return counts
