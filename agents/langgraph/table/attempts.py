@@ -6,16 +6,21 @@ tried again, so its repeat needs all of these, also in the process that resumes 
 
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
+
+from pydantic import JsonValue
 
 from countermand.agents.langgraph.table.rows import RefusalForm
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.masking import masked_json, masked_refusal
-from countermand.saga.model.serialization import EXACT_VALUE
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.serialization import EXACT_VALUE, map_texts, well_formed_texts
+from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.tools.results import ResultSerializer
 
-_LONGEST_ATTRIBUTE = 1000
+_LONGEST_TEXT = 1000
+_MAX_ATTRIBUTE_BYTES = 10_000
 
 
 @dataclass
@@ -41,24 +46,39 @@ class ToolAttemptResult:
             return RefusalForm(returned={name: masked_json(value, name) for name, value in recorded.items()})
         if self.raised is None:
             return RefusalForm()
-        attributes: JsonObject = {}
-        for name, value in {"args": str(self.raised), **vars(self.raised)}.items():
-            if isinstance(value, str):
-                attributes[name] = masked_json(masked_refusal(value[:_LONGEST_ATTRIBUTE]), name)
-            elif isinstance(value, int | float | None):
-                attributes[name] = value
+        attributes: JsonObject = {"args": _masked_text(str(self.raised))}
+        # Unless its class has a text of its own, an error's text follows from its arguments, which may be a body.
+        has_own_text = type(self.raised).__str__ is not BaseException.__str__
+        arguments = {} if has_own_text else {"args": list(self.raised.args)}
+        for name, value in {**arguments, **vars(self.raised)}.items():
+            with suppress(ValueError):
+                attributes[name] = _storable(name, value)
         return RefusalForm(raised=_name_of(type(self.raised)), attributes=attributes)
+
+
+def _storable(name: str, value: object) -> JsonValue:
+    """An attribute with its secrets masked. Raises ``ValueError`` if it is no JSON, or too large."""
+    plain = well_formed_texts(JSON_OBJECT.validate_python({name: value})[name])
+    masked = masked_json(map_texts(plain, _masked_text), name)
+    if too_large := over_limit(name, json_bytes(masked), _MAX_ATTRIBUTE_BYTES):
+        raise ValueError(too_large)
+    return masked
+
+
+def _masked_text(text: str) -> str:
+    return masked_refusal(text[:_LONGEST_TEXT])
 
 
 def error_in_form(form: RefusalForm) -> Exception | None:
     """Rebuild a stored error, if this process has its class. Nothing is imported, and no constructor runs."""
-    attributes = dict(form.attributes)
-    text = attributes.pop("args", "")
+    # The code that gets the error may change its attributes.
+    attributes = deepcopy(form.attributes)
+    args = attributes.pop("args", "")
     for kind in _descendants(Exception):
         if _name_of(kind) == form.raised:
             with suppress(TypeError):  # Some built-in classes need arguments.
                 error = kind.__new__(kind)
-                error.args = (text,)
+                error.args = tuple(args) if isinstance(args, list) else (args,)
                 vars(error).update(attributes)
                 return error
     return None

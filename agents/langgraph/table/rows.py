@@ -58,7 +58,7 @@ class RefusalForm(FrozenModel):
 
     Attributes:
         raised: The qualified name of the error's class.
-        attributes: The error's simple attributes, with its secrets masked.
+        attributes: The error's attributes that are JSON, with their secrets masked. ``args`` is a list, or its text.
         returned: The recorded value that it has returned instead.
     """
 

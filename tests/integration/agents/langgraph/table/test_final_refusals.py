@@ -97,6 +97,36 @@ def test_a_node_that_runs_again_gets_the_same_error_and_keeps_its_fallback(
     assert errors == [("card A is declined", "no_funds")] * 2
 
 
+def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> None:
+    bank = Bank([])
+    body = {"errors": [{"code": "no_funds", "card": "4242 4242 4242 4242"}], "client_secret": "hunter2"}
+    seen: list[ProviderError] = []
+
+    @compensable(undo=lambda _: bank.paid.pop(), refusals=(ProviderError,), alternatives=["card"])
+    def pay(card: str) -> str:
+        if card == "B":
+            return bank.pay(card)
+        error = ProviderError({"status": 402})
+        circular: list[object] = []
+        circular.append(circular)
+        vars(error).update(body=body, large=["text"] * 10_000, circular=circular, response={"socket": object()})
+        raise error
+
+    def work() -> None:
+        try:
+            pay("A")
+        except ProviderError as error:
+            seen.append(error)
+            assert (vars(error)["body"]["errors"][0]["code"], error.args[0]["status"]) == ("no_funds", 402)
+            pay("B")
+
+    assert (run_twice(sagas, work, again="resume"), bank.paid) == ("committed", ["B"])
+    kept = vars(seen[-1])
+    assert kept.keys().isdisjoint({"large", "circular", "response"})
+    assert "hunter2" not in str(kept)
+    assert "4242 4242" not in str(kept)
+
+
 @AGAIN
 def test_a_refusal_that_was_returned_is_returned_again(sagas: Countermand, again: str) -> None:
     bank = Bank(["A"])
