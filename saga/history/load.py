@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, timedelta
+from itertools import filterfalse
 
 from pydantic import AliasChoices, BaseModel, Field
 from temporalio.client import (
@@ -21,7 +22,7 @@ from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
 from countermand.saga.history.extract import decode, events_in, sealed
-from countermand.saga.history.release_0_6 import TYPES_OF_0_6, UNDO_SAGA, StoredHandover
+from countermand.saga.history.release_0_6 import TYPES_OF_0_6, UNDO_SAGA, StoredHandover, is_void
 from countermand.saga.history.runs import APPLICATION_WORKFLOWS, inherited_options
 from countermand.saga.history.segments import (
     COMPLETED,
@@ -166,6 +167,8 @@ async def _events_of_segment(
         handover = await decode(converter, given, Handover)
     known = [*saga.by_name, *(step.name for step in handover.steps)]
     events = [HandedOver(run.start_time, handover), *await events_in(history.events, converter, known)]
+    if run.workflow_type in TYPES_OF_0_6:
+        events = list(filterfalse(is_void, events))
 
     last = history.events[-1]
     result = last.workflow_execution_completed_event_attributes.result

@@ -11,6 +11,7 @@ from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescri
 
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import listed, quoted, read_start_input
+from countermand.saga.ledger.events import Decided, Event
 from countermand.saga.ledger.handover import Handover, RecoveryTrigger
 from countermand.saga.model.ids import SEGMENTS_OF_0_6, SagaName, execution_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
@@ -20,6 +21,8 @@ UNDO_SAGA = "UndoSaga"
 TYPES_OF_0_6 = (UNDO_SAGA, "ResidualsWorkflow")
 
 _FINISHED = (CallOutcome.DONE, CompensationStatus.NONE)
+
+_CHANGED_NOTHING = ("not accepted", "not recorded", "it was already undone")
 
 
 async def segments_of_0_6(client: Client, saga: SagaName, names: list[str]) -> list[WorkflowExecutionDescription]:
@@ -43,6 +46,11 @@ async def execution_in(client: Client, run: WorkflowExecution) -> str | None:
     if start.steps:
         return start.steps[0].call.execution
     return execution_of(start.why.run_id) if isinstance(start.why, RecoveryTrigger) else None
+
+
+def is_void(event: Event) -> bool:
+    """Whether an event is a decision that is stored as settled, although it has changed nothing. Only words say so."""
+    return isinstance(event, Decided) and event.result.settled and event.result.detail.startswith(_CHANGED_NOTHING)
 
 
 class StoredHandover(Handover):

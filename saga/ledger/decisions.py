@@ -1,6 +1,5 @@
 """What an operator can decide about a residual, and what comes of it."""
 
-from collections.abc import Sequence
 from enum import StrEnum
 
 from pydantic import Field
@@ -10,11 +9,6 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.types import FrozenModel, Text
 from countermand.saga.model.user_accounts import STORED_NAME
-
-NOT_ACCEPTED = "not accepted"
-NOT_RECORDED = "not recorded"
-ALREADY_UNDONE = "it was already undone"
-"""The ways in which the result of a decision that has changed nothing begins. Histories store these words."""
 
 
 class ResidualAction(StrEnum):
@@ -76,9 +70,9 @@ class ResidualDecisionResult(FrozenModel):
     detail: Text
 
     @property
-    def was_carried_out(self) -> bool:
-        """Whether the decision has changed its step or its saga."""
-        return not self.detail.startswith((NOT_ACCEPTED, NOT_RECORDED, ALREADY_UNDONE))
+    def probe_objects(self) -> bool:
+        """Whether an undo by hand was not recorded, because the tool's probe still finds the effect."""
+        return self.decision.choice is ResidualAction.DONE_BY_HAND and not self.settled
 
 
 class ResidualsReport(FrozenModel):
@@ -87,11 +81,3 @@ class ResidualsReport(FrozenModel):
     saga: SagaReport
     decisions: tuple[ResidualDecisionResult, ...] = ()
     choices: dict[int, tuple[ResidualAction, ...]] = Field(default={}, exclude_if=lambda choices: not choices)
-
-
-def result_if_resolved(decision: ResidualDecision, past: Sequence[ResidualDecisionResult]) -> ResidualDecisionResult:
-    """The result of a decision about a step that is already resolved: the decision that resolved it, if any."""
-    for earlier in reversed(past):
-        if earlier.settled and earlier.decision.step_no == decision.step_no:
-            return earlier
-    return ResidualDecisionResult(decision=decision, settled=True, detail=ALREADY_UNDONE)

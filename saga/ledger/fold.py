@@ -112,7 +112,7 @@ def _decided(saga: RecordedSaga, result: ResidualDecisionResult) -> RecordedSaga
     saga = replace(saga, decisions=(*saga.decisions, result), why=None)
     decision = result.decision
     steps = [step for step in saga.steps if step.no == decision.step_no and not step.is_settled and not step.is_left]
-    if not result.was_carried_out or not steps:
+    if not result.settled or not steps:
         return saga
     step = steps[0]
     match decision.choice:

@@ -23,7 +23,7 @@ from countermand.saga.history.load import Ledger, load, read_ledger, read_residu
 from countermand.saga.history.restore_markers import held_for_operator
 from countermand.saga.history.segments import RUNNING, Segments, locate
 from countermand.saga.history.temporal_queries import if_found, initial_state
-from countermand.saga.ledger.decisions import ResidualDecision, ResidualDecisionResult, result_if_resolved
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision, ResidualDecisionResult
 from countermand.saga.ledger.events import Reopened
 from countermand.saga.ledger.fold import apply
 from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger
@@ -260,8 +260,8 @@ async def decide(
 
     # No segment has taken the decision. If the step was dealt with before, report how.
     ledger = await load(client, *segments.name)
-    if ledger is not None and _was_resolved(ledger, decision.step_no):
-        return result_if_resolved(decision, ledger.saga.decisions)
+    if ledger is not None and (resolved := _result_if_resolved(ledger, decision)):
+        return resolved
     raise NoSuchResidual(refusal)
 
 
@@ -283,9 +283,31 @@ async def _send_decision(
     return await if_found(handle.execute_update(DECIDE, decision, result_type=ResidualDecisionResult))
 
 
-def _was_resolved(ledger: Ledger, step_no: int) -> bool:
-    """Whether a later segment has undone a step, or has taken a decision that has resolved it."""
-    steps = [step for step in ledger.saga.steps if step.no == step_no]
-    was_decided = any(past.settled and past.decision.step_no == step_no for past in ledger.saga.decisions)
-    was_undone = bool(ledger.segments.later) and any(step.undo_no and not step.in_effect for step in steps)
-    return (was_decided or was_undone) and not any(step.is_unresolved for step in steps)
+def _result_if_resolved(ledger: Ledger, asked: ResidualDecision) -> ResidualDecisionResult | None:
+    """Say what has become of a step, if a later segment has resolved it. Past decisions only tell who has done that."""
+    steps = [step for step in ledger.saga.steps if step.no == asked.step_no]
+    if not steps or any(step.is_unresolved for step in steps):
+        return None
+    # After a reset, two steps may have one number.
+    step = max(steps, key=lambda step: (step.in_effect, step.undo_no or 0))
+    detail, choices = _resolution_of(step, ledger.saga.state)
+
+    for past in reversed(ledger.saga.decisions):
+        if past.settled and past.decision.step_no == step.no and past.decision.choice in choices:
+            return ResidualDecisionResult(decision=past.decision, settled=True, detail=detail)
+    if ledger.segments.later and step.undo_no and not step.in_effect:
+        return ResidualDecisionResult(decision=asked, settled=True, detail="it was already undone")
+    return None
+
+
+def _resolution_of(step: RecordedStep, state: SagaState | None) -> tuple[str, set[ResidualAction]]:
+    """The present state of a resolved step in words, and the decisions that lead to it."""
+    if step.vouched_by and not step.in_effect:
+        return "done by hand", {ResidualAction.DONE_BY_HAND}
+    if not step.in_effect:
+        return "undone", {ResidualAction.RETRY, ResidualAction.OVERWRITE}
+    if step.is_conflict_accepted:
+        return "kept: the other change stands", {ResidualAction.KEEP}
+    if step.is_given_up:
+        return "given up: it remains in effect", {ResidualAction.GIVE_UP}
+    return f"accepted: the saga is {state}", {ResidualAction.ACCEPT}

@@ -16,7 +16,7 @@ import asyncio
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.exceptions import ApplicationError
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.activity_scheduling import call_probe
@@ -32,15 +32,7 @@ from countermand.saga.history.load import RESIDUALS_REPORT
 from countermand.saga.history.runs import APPLICATION_SAGA
 from countermand.saga.history.segments import SAGA_RESET
 from countermand.saga.history.temporal_queries import SAGA_STATE, initial_state
-from countermand.saga.ledger.decisions import (
-    NOT_ACCEPTED,
-    NOT_RECORDED,
-    ResidualAction,
-    ResidualDecision,
-    ResidualDecisionResult,
-    ResidualsReport,
-    result_if_resolved,
-)
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision, ResidualDecisionResult, ResidualsReport
 from countermand.saga.ledger.fold import is_news
 from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger, RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep, StepName
@@ -74,6 +66,10 @@ _ABANDON = workflow.HandlerUnfinishedPolicy.ABANDON
 
 _OPERATOR_WAITS = timedelta(seconds=10)
 """How long the response to a decision waits for the undos that the decision has unblocked."""
+
+
+class _NotCarriedOut(Exception):
+    """A decision has changed nothing, so its step needs another one. The message says why."""
 
 
 @workflow.defn(name=SETTLE_TYPE)
@@ -295,20 +291,29 @@ class SettleSaga:
 
     @workflow.update(name=DECIDE, unfinished_policy=_ABANDON)
     async def decide(self, decision: ResidualDecision) -> ResidualDecisionResult:
-        """Carry out an operator's decision. For a step that is resolved already, return how it was resolved."""
+        """Carry out an operator's decision.
+
+        Raises:
+            ApplicationError: The step is resolved already. The sender reads from the ledger how.
+        """
         await self._after_first_round()
+        decided = None
         async with self._deciding:
             step = next((step for step in self._residuals.unresolved if step.no == decision.step_no), None)
             if step is not None:
                 await self._stop_undo(step)
-            # The undo that was running may have succeeded before the cancel reached it.
-            if step is None or step.leaves_no_effect:
-                return result_if_resolved(decision, self._decisions)
-            decided = await self._decide(decision, step)
+                # The undo that was running may have succeeded before the cancel reached it.
+                if not step.leaves_no_effect:
+                    decided = await self._decide(decision, step)
+                    self._decisions.append(decided)
 
-        if decided.settled:
-            # The operator sees the undos that waited for this step, if they are quick.
+        if decided is None or decided.settled:
+            # The operator sees the undos that waited for this step, if they are quick. By then, the history also has
+            # the result of a decision that has come first.
             await wait_until(self._is_idle, within=_OPERATOR_WAITS)
+        if decided is None:
+            message = f"step {decision.step_no} is resolved already: see 'countermand saga show {self._start.saga_id}'"
+            raise ApplicationError(message, category=ApplicationErrorCategory.BENIGN)
         return decided
 
     def _is_idle(self) -> bool:
@@ -324,14 +329,18 @@ class SettleSaga:
             raise ApplicationError(refusal)
 
     async def _decide(self, decision: ResidualDecision, step: SagaStep) -> ResidualDecisionResult:
-        """Audit a decision about a step whose undo is not running, carry it out, and keep its result for the report."""
+        """Audit a decision about a step whose undo is not running, and carry it out."""
         actor = f"operator:{decision.by}"
         # The escalation must precede the operator's decision in the audit log.
         self._record_escalations()
         self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
         held_saga = step.undo.holds_saga
-        detail = await self._carry_out(decision, step, actor)
-        self._is_sealed = False
+        try:
+            detail = await self._carry_out(decision, step, actor)
+        except _NotCarriedOut as why:
+            return ResidualDecisionResult(decision=decision, settled=False, detail=str(why))
+        finally:
+            self._is_sealed = False
 
         is_resolved = step not in self._residuals.unresolved
         if is_resolved:
@@ -342,9 +351,7 @@ class SettleSaga:
 
         # A step that only awaits a recheck is unresolved, but needs no further decision.
         needs_no_decision = is_resolved or not step.may_be_in_effect or (held_saga and not step.needs_operator)
-        decided = ResidualDecisionResult(decision=decision, settled=needs_no_decision, detail=detail)
-        self._decisions.append(decided)
-        return decided
+        return ResidualDecisionResult(decision=decision, settled=needs_no_decision, detail=detail)
 
     async def _carry_out(self, decision: ResidualDecision, step: SagaStep, actor: str) -> str:
         """Do what an operator has chosen, and return a message for them that says what happened."""
@@ -363,7 +370,7 @@ class SettleSaga:
             case ResidualAction.ACCEPT:
                 # The validator has checked this too, but another decision may have been carried out since.
                 if not self._residuals.is_intact():
-                    return f"{NOT_ACCEPTED}: one of its steps is being undone"
+                    raise _NotCarriedOut("not accepted: one of its steps is being undone")
                 self._accept()
                 return "accepted: the saga is committed"
 
@@ -493,7 +500,7 @@ async def _record_manual_undo(step: SagaStep, decision: ResidualDecision) -> str
     if step.tool.probe is not None and step.undo.conflict is None and not decision.despite_probe:
         answer = (await call_probe(step)).answer
     if answer in {ProbeAnswer.LANDED, ProbeAnswer.INCOMPLETE}:
-        return f"{NOT_RECORDED}: the probe of {step.tool.name} still finds the effect"
+        raise _NotCarriedOut(f"not recorded: the probe of {step.tool.name} still finds the effect")
 
     is_confirmed = answer is ProbeAnswer.NOT_LANDED
     step.undo.resolve_manually(decision.by, is_verified=is_confirmed)

@@ -41,7 +41,7 @@ from countermand.cli.terminal.console import (
 from countermand.runtime.client import options_of
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import all_steps
-from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
@@ -499,7 +499,7 @@ async def resolve(
         print_json(decided.model_dump(mode="json"))
     else:
         stdout().print(f"{saga_id} step {step}: {one_line(outcome_of(decision, decided))}", soft_wrap=True)
-        if decided.detail.startswith(NOT_RECORDED):
+        if decided.probe_objects:
             stdout().print("If the probe can't see an undo by hand, add --despite-probe.")
     return COMMITTED if decided.settled else NEEDS_ATTENTION
 

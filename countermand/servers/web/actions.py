@@ -17,7 +17,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest, parse_turn_id
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.history.load import read_report
-from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
@@ -205,7 +205,7 @@ async def resolve(call: RequestContext, resolution: ResolveResidualInput) -> Jso
     return {
         **as_json(result),
         "outcome": outcome_of(decision, result),
-        "probe_objects": result.detail.startswith(NOT_RECORDED),
+        "probe_objects": result.probe_objects,
     }
 
 

@@ -1,13 +1,14 @@
 import asyncio
 import base64
 import uuid
+from contextlib import suppress
 from functools import partial
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
-from countermand import SagaReport, SagaState
+from countermand import Countermand, SagaReport, SagaRolledBack, SagaState, compensable
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.history.load import load
@@ -130,6 +131,45 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     assert ledger is not None
     assert [one.decision.step_no for one in ledger.saga.decisions] == [ROUTE, AUTHORIZE, *reversed(WAITING)]
     assert await active_kinds(saga_env) == ["route"]
+
+
+async def test_a_step_that_was_given_up_in_an_earlier_segment_is_not_called_undone(saga_env: DemoEnv) -> None:
+    report = await failed_undo_of_route(saga_env)
+    given_up = decision(ResidualAction.GIVE_UP, "the zone was sold")
+    await decide(saga_env.client, report.id, given_up)
+    await (await newest_segment(saga_env.client, report.id)).terminate("to clean up")
+    await saga_env.world.clear_faults()
+
+    answer = await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))
+
+    assert (answer.decision.choice, answer.detail) == (ResidualAction.GIVE_UP, "given up: it remains in effect")
+    assert "route" in await active_kinds(saga_env)
+
+
+async def test_a_step_that_was_accepted_and_then_revoked_is_called_undone(sagas: Countermand) -> None:
+    booked: list[str] = []
+    is_undoable = False
+
+    @compensable(undo=lambda _: booked.clear(), undoable=lambda _: is_undoable)
+    def book(what: str) -> dict[str, str]:
+        """Book something."""
+        booked.append(what)
+        return {"booked": what}
+
+    async with Countermand(book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        with suppress(SagaRolledBack):
+            async with own.transaction() as saga:
+                await asyncio.to_thread(book, "room")
+                raise LookupError
+        client = await own.client()
+        accept = ResidualDecision(step_no=1, choice=ResidualAction.ACCEPT, by="grace", reason="it is in use")
+        accepted = await decide(client, saga.id, accept)
+        await segment_ended(client, saga.id)
+        assert await decide(client, saga.id, accept) == accepted
+        is_undoable = True
+        await own.arevoke(saga.id, by="grace", reason="a mistake")
+
+        assert ((await decide(client, saga.id, accept)).detail, booked) == ("it was already undone", [])
 
 
 @pytest.mark.nightly

@@ -15,7 +15,7 @@ from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo_order import residuals_of
 from countermand.saga.history.restore_markers import held_for_operator
-from countermand.saga.ledger.decisions import NOT_RECORDED, ResidualAction, ResidualDecision, ResidualDecisionResult
+from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision, ResidualDecisionResult
 from countermand.saga.ledger.events import (
     CallEnded,
     CallSent,
@@ -173,8 +173,7 @@ class World:
         elif choice in {ResidualAction.RETRY, ResidualAction.OVERWRITE}:
             self.undo(self.saga.by_name[StepName(no, "book_cabin")])
         decision = ResidualDecision(step_no=no, choice=choice, by="grace", reason="checked")
-        detail = NOT_RECORDED if is_refused else "done"
-        self.add(Decided(self.now, ResidualDecisionResult(decision=decision, settled=not is_refused, detail=detail)))
+        self.add(Decided(self.now, ResidualDecisionResult(decision=decision, settled=not is_refused, detail="")))
 
     def land_late(self) -> None:
         if steps := [step for step in self.saga.steps if step.no not in self.effects]:
