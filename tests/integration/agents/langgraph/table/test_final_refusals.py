@@ -117,7 +117,8 @@ def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> Non
             pay("A")
         except ProviderError as error:
             seen.append(error)
-            assert (vars(error)["body"]["errors"][0]["code"], error.args[0]["status"]) == ("no_funds", 402)
+            if (vars(error)["body"]["errors"][0]["code"], error.args[0]["status"]) != ("no_funds", 402):
+                raise
             pay("B")
 
     assert (run_twice(sagas, work, again="resume"), bank.paid) == ("committed", ["B"])
