@@ -16,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from sqlalchemy import Connection, select
-from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError
+from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
 from temporalio.service import RPCError
 
 from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch
@@ -30,11 +30,11 @@ from countermand.cache.session_feed import SessionFeed
 from countermand.cache.sql_checkpointer import SqlCheckpointer, ThreadErased
 from countermand.saga.audit.database import ReceiptRow
 from countermand.saga.audit.log import SaltStore
-from countermand.saga.history.load import load
+from countermand.saga.history.load import has_work_left
 from countermand.saga.history.owners import SESSION_TYPE
 from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.segments import COMPLETED, RUNNING, locate_by_run, published_state
 from countermand.saga.history.temporal_queries import (
-    SAGA_STATE,
     bounded_gather,
     if_found,
     if_replayable,
@@ -259,15 +259,15 @@ async def _ended_runs(client: Client, owner: Principal, sagas: set[str]) -> list
 
 
 async def _check_ended(client: Client, run: WorkflowExecution) -> None:
-    """Raise ``ErasureRefused`` if a workflow is running, or was terminated with effects that are still to be undone."""
-    if run.status is WorkflowExecutionStatus.RUNNING:
+    """Raise ``ErasureRefused`` if a workflow is running, or its saga has work left, which needs this history."""
+    if run.status is RUNNING:
         raise _still_open(run.id)
-    if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
-        # The workflow closed before its saga ended. A recovery still needs this history, unless it has finished the
-        # saga already, or there is no step to undo.
-        ledger = await load(client, saga_id_of(run.id))
-        if ledger and ledger.saga.steps and ledger.saga.state in UNFINISHED:
-            raise _still_open(ledger.saga.id)
+    # Most workflows have ended their saga, or have handed it over to a segment that is checked too.
+    if run.status is COMPLETED and published_state(run) not in UNFINISHED:
+        return
+    segments = await locate_by_run(client, run)
+    if segments and await has_work_left(client, segments):
+        raise _still_open(segments.id)
 
 
 async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecution]:
@@ -284,7 +284,10 @@ async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecut
 
 
 def _still_open(name: str) -> ErasureRefused:
-    return ErasureRefused(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
+    return ErasureRefused(
+        f"{name} has not ended, so nothing was erased: keep a worker running, and wait for it, cancel it, or decide "
+        "its residuals"
+    )
 
 
 async def _delete(client: Client, runs: set[_WorkflowRunRef]) -> None:

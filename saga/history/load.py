@@ -43,7 +43,7 @@ from countermand.saga.ledger.reset_runs import merge_runs
 from countermand.saga.ledger.saga import RecordedSaga
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.ids import SETTLE_TYPE, execution_of
-from countermand.saga.model.reports import LASTING, UNDONE, UNFINISHED, CauseKind, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, UNDONE, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, SagaOptions
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -237,19 +237,21 @@ async def read_residuals(
     return None
 
 
-# Whether a saga still holds its locks.
+# Whether a saga has work left, and so still needs its histories and its locks.
+
+
+async def has_work_left(client: Client, segments: Segments) -> bool:
+    """Whether a workflow writes a saga's ledger, or the janitor will start one. Undecided residuals count."""
+    if segments.is_running or segments.is_settling:
+        return True
+    # A saga that was cut off before its first call has nothing to undo, so nobody has to wait for its recovery.
+    return segments.is_lost and bool((await read_ledger(client, segments)).saga.steps)
 
 
 async def holds_locks(client: Client, saga_id: str, execution: str) -> bool:
-    """Whether a saga may still undo a step. Undecided residuals count.
+    """Whether a saga may still undo a step.
 
     A saga that waits for a lock asks this about the holder, and releases the lock if the answer is no.
     """
     segments = await locate(client, saga_id, execution)
-    if segments is None or segments.writer is None or segments.state in LASTING | UNDONE:
-        return False
-    if segments.writer.status is RUNNING or segments.is_settling:
-        return True
-    awaits_recovery = segments.writer.status in CUT_OFF or segments.state in UNFINISHED
-    # A saga that was cut off before its first call has nothing to undo, so nobody has to wait for its recovery.
-    return awaits_recovery and bool((await read_ledger(client, segments)).saga.steps)
+    return segments is not None and segments.state not in LASTING | UNDONE and await has_work_left(client, segments)

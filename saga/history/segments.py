@@ -39,7 +39,7 @@ from countermand.saga.model.ids import (
     first_later_segment,
     saga_id_of,
 )
-from countermand.saga.model.reports import LASTING, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, SagaState
 
 RUNNING = WorkflowExecutionStatus.RUNNING
 COMPLETED = WorkflowExecutionStatus.COMPLETED
@@ -95,6 +95,15 @@ class Segments:
     def is_settling(self) -> bool:
         """Whether a later segment has work left. If it was cut off, the next one continues that."""
         return bool(self.later) and self.later[-1].status is not COMPLETED
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the saga's own workflow has closed with work left, and has not handed that over."""
+        if self.later or self.own is None or self.is_running:
+            return False
+        # A saga publishes ``needs_attention`` before it hands over, and may be terminated in between.
+        is_held_by_nobody = self.state is SagaState.NEEDS_ATTENTION and self.own.status is not COMPLETED
+        return self.state in UNFINISHED or is_held_by_nobody
 
     @property
     def task_queue(self) -> str:

@@ -43,7 +43,6 @@ from countermand.saga.records.claimants import read_copy, write_copy
 from countermand.saga.records.claims import ERASED, claimed_actions
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.store import SagaRecordStore, records_of
-from countermand.saga.recovery.terminated_saga import needs_recovery
 
 _PAUSES = tuple(Backoff(0.1).seconds(total=3))
 """Seconds between checks of a saga that has released the lock, and is about to close."""
@@ -197,7 +196,7 @@ async def _left_by(client: Client, key: StepId, name: str) -> _RecordedAction:
         report = await writers_report(client, segments)
         is_free = report and any(each.key == call_key_of(key) and each.has_no_effect for each in report.steps)
         return _RecordedAction("free" if is_free else "undecided")
-    may_yet_be_undone = step is not None and step.in_effect and (segments.is_settling or needs_recovery(segments))
+    may_yet_be_undone = step is not None and step.in_effect and (segments.is_settling or segments.is_lost)
     return _RecordedAction("undecided") if may_yet_be_undone else _ended_with(step, saga.updated)
 
 

@@ -7,10 +7,10 @@ from temporalio.client import Client
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import read_ledger
 from countermand.saga.history.restore_markers import was_stopped
-from countermand.saga.history.segments import COMPLETED, Segments, locate
+from countermand.saga.history.segments import Segments, locate
 from countermand.saga.ledger.handover import RecoveryTrigger
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.reports import UNFINISHED, CauseKind, RollbackCause, SagaState
+from countermand.saga.model.reports import UNFINISHED, CauseKind, RollbackCause
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.send import needs_resuming, resume, start_segment
 
@@ -20,16 +20,7 @@ UNDECLARED_MEMO = "countermand.undeclared"
 
 def needs_recovery(segments: Segments) -> bool:
     """Whether a saga has work left, and no workflow that does it."""
-    return is_lost(segments) or needs_resuming(segments)
-
-
-def is_lost(segments: Segments) -> bool:
-    """Whether a saga's own workflow has closed with work left, and has not handed that over."""
-    if segments.later or segments.own is None or segments.is_running:
-        return False
-    # A saga publishes ``needs_attention`` before it hands over, and may be terminated in between.
-    is_held_by_nobody = segments.state is SagaState.NEEDS_ATTENTION and segments.own.status is not COMPLETED
-    return segments.state in UNFINISHED or is_held_by_nobody
+    return segments.is_lost or needs_resuming(segments)
 
 
 async def recover(client: Client, saga_id: str, options: SagaOptions | None = None) -> bool:

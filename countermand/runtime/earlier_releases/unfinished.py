@@ -4,10 +4,9 @@ from collections.abc import AsyncIterator
 
 from temporalio.client import Client
 
-from countermand.saga.history.load import read_ledger
+from countermand.saga.history.load import has_work_left
 from countermand.saga.history.segments import locate_by_run
 from countermand.saga.recovery.janitor import JANITOR, LEFT_UNFINISHED
-from countermand.saga.recovery.terminated_saga import is_lost
 
 RUNNING = "ExecutionStatus = 'Running'"
 
@@ -48,5 +47,5 @@ async def unfinished_work(client: Client) -> AsyncIterator[str]:
     async for run in client.list_workflows(LEFT_UNFINISHED):
         segments = await locate_by_run(client, run)
         # A saga that was terminated before its first step has never got a recovery.
-        if segments and is_lost(segments) and (await read_ledger(client, segments)).saga.steps:
+        if segments and segments.is_lost and await has_work_left(client, segments):
             yield f"{run.id} was terminated, and waits for its rollback"

@@ -8,17 +8,30 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 
-from countermand import Countermand, CountermandError, Principal, SagaRolledBack
+from countermand import (
+    Countermand,
+    CountermandError,
+    PartlyDone,
+    Principal,
+    SagaRolledBack,
+    SagaState,
+    ToolRefused,
+    compensable,
+)
 from countermand.agents.chat.client import SessionClosed
 from countermand.cache.connection import RedisConnection
 from countermand.runtime.databases import log_location, open_checkpoints, salts_location
 from countermand.runtime.erasure import ErasureRefused, forget
 from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.runs import why_gone
+from countermand.saga.history.segments import published_state
 from countermand.saga.history.temporal_queries import owner_query
 from countermand.saga.records.store import records_of
 from countermand.testing import until
-from tests.support.own_graphs import GO, Desk
+from tests.support.own_graphs import GO, Desk, Scripted
+from tests.support.sagas.segments import newest_segment
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 pytestmark = pytest.mark.real_temporal
@@ -32,26 +45,27 @@ class Customer:
         self.principal = Principal(user=uuid.uuid4().hex)
         self._valkey = valkey
 
-    async def erase(self) -> None:
+    async def forget(self) -> None:
         client = await self.sagas.client()
         settings = self.sagas.settings
+        async with RedisConnection(self._valkey.url, PATIENT) as redis:
+            with closing(SaltStore(salts_location(settings))) as salts, closing(open_checkpoints(settings)) as threads:
+                await forget(client, redis, salts, threads, user=str(self.principal.user))
+
+    async def erase(self) -> None:
+        client = await self.sagas.client()
 
         async def is_erased() -> bool:
-            with (
-                closing(SaltStore(salts_location(settings))) as salts,
-                closing(open_checkpoints(settings)) as threads,
-                # An erasure is refused while a saga is still closing.
-                suppress(ErasureRefused),
-            ):
-                await forget(client, redis, salts, threads, user=str(self.principal.user))
+            # An erasure is refused while a saga is still closing.
+            with suppress(ErasureRefused):
+                await self.forget()
                 return True
             return False
 
         async def is_deleted() -> bool:
             return not (await client.count_workflows(owner_query(self.principal))).count
 
-        async with RedisConnection(self._valkey.url, PATIENT) as redis:
-            await until(is_erased)
+        await until(is_erased)
         await until(is_deleted)
 
 
@@ -104,6 +118,29 @@ async def test_copies_of_requests_that_had_effects_are_refused(ada: Customer, de
     assert desk.booked.count("run") == 2
 
 
+@pytest.mark.parametrize("failure", [ToolRefused("expired"), PartlyDone("half", {"id": 1})], ids=["refused", "undone"])
+async def test_a_request_that_has_left_no_effect_is_not_taken_for_erased(ada: Customer, failure: Exception) -> None:
+    sent: list[str] = []
+
+    @compensable(undo=lambda _: None, undo_by="id", optional=True)
+    def redeem(what: str) -> dict[str, str]:
+        """Redeem a coupon."""
+        sent.append(what)
+        raise failure
+
+    agent = ada.sagas.wrap(create_agent(Scripted(script=["redeem:coupon"]), [redeem]))
+    first = ada.sagas.report(await agent.ainvoke(GO, keyed("coupon")))
+    assert first
+    client = await ada.sagas.client()
+    await until(lambda: why_gone(client, first.id))
+    attempts = len(sent)
+
+    repeat = ada.sagas.report(await agent.ainvoke(GO, keyed("coupon")))
+
+    assert repeat
+    assert (repeat.id, repeat.state, len(sent)) == (first.id, "committed", attempts)
+
+
 async def test_an_action_stays_done_and_its_claim_names_nobody(ada: Customer) -> None:
     sagas, desk = ada.sagas, Desk(once_per="{args.what}")
 
@@ -135,3 +172,35 @@ async def test_an_action_stays_done_and_its_claim_names_nobody(ada: Customer) ->
     await records_of(await sagas.client()).delete_expired()
     await book("seat")
     assert desk.booked == ["room", "seat", "seat"]
+
+
+async def test_a_saga_that_needs_attention_is_not_erased_once_its_segment_is_terminated(ada: Customer) -> None:
+    booked: list[str] = []
+
+    def cancel(_call: object) -> None:
+        raise ToolRefused("the desk is closed")
+
+    @compensable(undo=cancel)
+    async def book(what: str) -> dict[str, str]:
+        """Book something."""
+        booked.append(what)
+        return {"booked": what}
+
+    async with Countermand(book, name=uuid.uuid4().hex, settings=ada.sagas.settings) as own:
+        with suppress(SagaRolledBack):
+            async with own.transaction(principal=ada.principal) as saga:
+                await book("room")
+                raise LookupError
+        client = await own.client()
+        segment = await newest_segment(client, saga.id)
+
+        async def needs_attention() -> bool:
+            return published_state(await segment.describe()) is SagaState.NEEDS_ATTENTION
+
+        await until(needs_attention)
+    await segment.terminate()
+
+    with pytest.raises(ErasureRefused, match="has not ended"):
+        await ada.forget()
+
+    assert booked == ["room"]
