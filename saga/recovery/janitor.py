@@ -246,7 +246,7 @@ async def _keep_sweeping(client: Client, task_queue: str) -> None:
             action = janitor.raw_description.schedule.action.start_workflow
             if action.task_queue.name != task_queue:
                 return
-            pause = janitor.schedule.spec.intervals[0].every / SWEEPS_PER_FULL_SWEEP
+            pause = _between_full_sweeps(janitor) / SWEEPS_PER_FULL_SWEEP
             if not janitor.schedule.state.paused:
                 [scheduled] = await client.data_converter.decode(action.input.payloads, [RetryActivityInput])
                 options = SweepInput.model_validate(scheduled.args[0]).options
@@ -299,6 +299,12 @@ async def schedule_janitor(
         )
 
 
+def _between_full_sweeps(janitor: ScheduleDescription) -> timedelta:
+    """The schedule's interval. Somebody may have replaced that by a calendar in Temporal's web UI."""
+    intervals = janitor.schedule.spec.intervals
+    return intervals[0].every if intervals else SWEEP_EVERY * SWEEPS_PER_FULL_SWEEP
+
+
 async def janitor_health(client: Client) -> JanitorHealth:
     """Read when the last full sweep began. The janitor is overdue if that does not end, or the next does not begin."""
     janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
@@ -307,7 +313,7 @@ async def janitor_health(client: Client) -> JanitorHealth:
     actions = janitor.info.recent_actions
     last = actions[-1].started_at if actions else janitor.info.created_at
     age = datetime.now(UTC) - last
-    expected_age = timedelta() if janitor.info.running_actions else SWEEP_EVERY * SWEEPS_PER_FULL_SWEEP
+    expected_age = timedelta() if janitor.info.running_actions else _between_full_sweeps(janitor)
     problem = ""
     if janitor.schedule.state.paused:
         problem = "the janitor is paused, so no saga is recovered: unpause the Temporal schedule 'janitor'"
