@@ -12,7 +12,6 @@ expired records.
 
 import asyncio
 import logging
-import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -43,7 +42,7 @@ from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6
 from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.history.segments import CUT_OFF, RUNNING, locate_by_run, published_state
-from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, listed, quoted, start_marker
+from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, listed, quoted
 from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, SWEEP, RetryActivityInput
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import append_id, saga_id_of
@@ -320,20 +319,6 @@ async def janitor_health(client: Client) -> JanitorHealth:
     elif age > expected_age + OVERDUE_AFTER:
         problem = f"the janitor last swept {age.total_seconds():.0f} s ago: is a worker running on its task queue?"
     return JanitorHealth(last_sweep=last, problem=problem)
-
-
-async def clock_ahead(client: Client) -> timedelta:
-    """How far this machine's clock is ahead of Temporal's, at least; negative if it is behind.
-
-    Temporal has no request for its time. So this reads the start time of a workflow that no worker runs.
-    """
-    marker = f"countermand/clock/{uuid.uuid4().hex}"
-    before = datetime.now(UTC)
-    await start_marker(client, marker)
-    after = datetime.now(UTC)
-    started = (await client.get_workflow_handle(marker).describe()).start_time
-    nearest_own_time = min(max(before, started), after)
-    return nearest_own_time - started
 
 
 # Audit entries of a saga that had ended, and whose workflow was terminated before they reached the log.

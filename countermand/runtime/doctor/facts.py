@@ -6,9 +6,10 @@ collection: the problem becomes a fact, and the facts that depend on it are left
 
 import os
 import shutil
+import uuid
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,14 +37,14 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
-from countermand.saga.history.temporal_queries import count_workers, if_found
+from countermand.saga.history.temporal_queries import count_workers, if_found, start_marker
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable, WrongDatabase
 from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.backup_restore import behind_their_records
-from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
+from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, janitor_health
 from countermand.saga.recovery.namespace import missing_search_attributes, retention
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
@@ -334,6 +335,20 @@ def _lost_heads(settings: Settings) -> int:
         with read_log(log_location(settings)) as reader:
             return len(unexplained_heads(reader, published))
     return 0
+
+
+async def clock_ahead(client: Client) -> timedelta:
+    """How far this machine's clock is ahead of Temporal's, at least; negative if it is behind.
+
+    Temporal has no request for its time. So this reads the start time of a workflow that no worker runs.
+    """
+    marker = f"countermand/clock/{uuid.uuid4().hex}"
+    before = datetime.now(UTC)
+    await start_marker(client, marker)
+    after = datetime.now(UTC)
+    started = (await client.get_workflow_handle(marker).describe()).start_time
+    nearest_own_time = min(max(before, started), after)
+    return nearest_own_time - started
 
 
 async def _janitor_key(client: Client) -> str:

@@ -8,7 +8,7 @@ from temporalio.client import Client
 
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.runtime.doctor.checks import DoctorStatus, diagnose
-from countermand.runtime.doctor.facts import LocalReleaseFacts, collect
+from countermand.runtime.doctor.facts import LocalReleaseFacts, clock_ahead, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
@@ -85,3 +85,7 @@ async def test_a_paused_janitor_stays_paused_when_setup_runs_again(temporal_loca
     await schedule_janitor(client, SagaOptions(), task_queue="q")
 
     assert (await janitor.describe()).schedule.state.paused
+
+
+async def test_the_clock_agrees_with_a_server_on_the_same_machine(temporal_local: Client) -> None:
+    assert await clock_ahead(temporal_local) == timedelta()

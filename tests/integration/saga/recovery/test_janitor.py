@@ -9,7 +9,7 @@ from temporalio.client import Client, ScheduleUpdate
 
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor import JANITOR, LEFT_UNFINISHED, clock_ahead, schedule_janitor
+from countermand.saga.recovery.janitor import JANITOR, LEFT_UNFINISHED, schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -85,7 +85,3 @@ async def test_the_schedule_causes_at_most_3000_actions_a_day(env: DemoEnv) -> N
 
     # Temporal Cloud bills three actions for a scheduled run, and one for its activity.
     assert 4 * timedelta(days=1) / (second - first) <= 3000
-
-
-async def test_the_clock_agrees_with_a_server_on_the_same_machine(temporal_local: Client) -> None:
-    assert await clock_ahead(temporal_local) == timedelta()
