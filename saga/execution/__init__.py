@@ -4,6 +4,7 @@
 - Forward: ``step_runner`` takes a step to its outcome, ``step_locks`` locks it, and ``forward_recovery`` retries it.
 - Backward: ``rollback`` runs each ``undo`` in reverse order, and ``handing_over`` passes on those that wait.
 - ``timers`` says when a pending call is polled next, and when a failed undo is tried again.
+- ``completions`` takes the reports on pending calls and undos, and ``metrics`` counts sagas and undos.
 - ``activity_scheduling`` schedules the activities. ``activities`` and ``undo_activities`` run in the worker, within
   ``activity_context``, and use ``results``, ``undoable`` and ``undo_verification``.
 - ``audit_journal`` collects the audit entries, and ``resets`` continues a saga after a workflow reset.

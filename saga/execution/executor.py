@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from temporalio import workflow
 
+from countermand.saga.execution.completions import CompletionHandler
 from countermand.saga.execution.handing_over import hand_over, later_segments
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
@@ -78,6 +79,7 @@ class SagaExecutor:
         self._keeps_calls = keeps_calls
 
         self._ledger = SagaLedger(self.id, [], self.options, self.principal)
+        CompletionHandler(self._ledger).register()
         self._ledger.thread = session or thread
         self.journal = self._ledger.journal
         self._runner = StepRunner(self._ledger)

@@ -25,7 +25,8 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_scheduling import call_probe, call_undo, call_undoable
-from countermand.saga.execution.ledger import SagaLedger, count_undo
+from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.resets import recall_unanswered_undo
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo_order import is_unordered

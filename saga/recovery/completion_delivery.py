@@ -30,7 +30,7 @@ from countermand.saga.audit.chain import AuditSigner
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.ledger import (
+from countermand.saga.execution.completions import (
     INVALID,
     NOT_AWAITED,
     NOT_YET,

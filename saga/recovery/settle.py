@@ -20,8 +20,10 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.activity_scheduling import call_probe
+from countermand.saga.execution.completions import CompletionHandler
 from countermand.saga.execution.forward_recovery import ForwardRecovery
-from countermand.saga.execution.ledger import SagaLedger, record_saga_metrics
+from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.metrics import record_saga_metrics
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.rollback import roll_back, undo_all_steps
 from countermand.saga.execution.step import SagaStep
@@ -81,6 +83,7 @@ class SettleSaga:
         self._start = start
         self._steps = [SagaStep.of(step, served_tools()) for step in start.steps]
         self._ledger = SagaLedger(start.saga_id, self._steps, start.options, start.owner)
+        CompletionHandler(self._ledger).register()
         self._ledger.started = start.started or self._ledger.started
         if start.cause is not None:
             self._ledger.fail(start.cause)
