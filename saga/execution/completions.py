@@ -10,10 +10,7 @@ from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.step import PollSchedule, SagaStep
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
-from countermand.saga.model.reports import (
-    CompensationStatus,
-    SagaState,
-)
+from countermand.saga.model.reports import CompensationStatus, SagaState
 
 NOT_YET = "NotYet"
 """The error type for a completion whose step is busy, and may take it later."""

@@ -34,7 +34,7 @@ from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, J
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.saga.recovery.send import reopen
-from countermand.saga.recovery.terminated_saga import is_lost, recover_located
+from countermand.saga.recovery.terminated_saga import recover_located
 
 _OF_NO_STEP = "its key is not that of a step: another system has made it, or the undo of another call, which needs it"
 
@@ -305,7 +305,7 @@ def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
 
 def _is_residual(ledger: Ledger, step: RecordedStep) -> bool:
     """Whether the saga itself reports the step as a residual. Its listed effect is then no disagreement."""
-    if is_lost(ledger.segments):
+    if ledger.segments.is_lost:
         return False
     is_under_way = ledger.saga.state is SagaState.COMPENSATING and not step.is_settled
     return is_under_way or (step.in_effect and not step.is_settled)
@@ -418,7 +418,7 @@ async def repair(
     held: list[str] = []
     for name, findings in sorted(by_saga.items()):
         ledger = await load(client, *name)
-        if ledger is not None and is_lost(ledger.segments):
+        if ledger is not None and ledger.segments.is_lost:
             if await recover_located(client, ledger.segments, options):
                 recovered.append(ledger.segments.id)
             continue
