@@ -118,7 +118,9 @@ async def test_copies_of_requests_that_had_effects_are_refused(ada: Customer, de
     assert desk.booked.count("run") == 2
 
 
-@pytest.mark.parametrize("failure", [ToolRefused("expired"), PartlyDone("half", {"id": 1})], ids=["refused", "undone"])
+@pytest.mark.parametrize(
+    "failure", [ToolRefused("expired"), PartlyDone("half", result={"id": "1"})], ids=["refused", "undone"]
+)
 async def test_a_request_that_has_left_no_effect_is_not_taken_for_erased(ada: Customer, failure: Exception) -> None:
     sent: list[str] = []
 
