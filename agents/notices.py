@@ -101,6 +101,8 @@ class CustomerNotice(FrozenModel):
     def in_english(self) -> str:
         """Return the default text."""
         opening = _OPENINGS[self.event].format(request="An earlier request" if self.earlier else "Your request")
+        # The reply that has this notice may also confirm a new booking.
+        nothing = "Nothing of it" if self.earlier else "Nothing"
         lists = {
             "Undone": self.cancelled,
             "Not undone yet": self.cancelling,
@@ -111,7 +113,7 @@ class CustomerNotice(FrozenModel):
         sentences = [
             f"{opening} ({self.reason})." if self.reason else f"{opening}.",
             *(f"{label}: {_listed(effects)}." for label, effects in lists.items() if effects),
-            "Nothing remains in effect." if self.nothing_remains else "",
+            f"{nothing} remains in effect." if self.nothing_remains else "",
             "Other changes, if there were any, were not undone." if self.others_may_remain else "",
             _NEXT_STEP_TEXTS[self.next_step],
             "Your last message came too late, and was not acted on." if self.message_ignored else "",

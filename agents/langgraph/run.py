@@ -45,6 +45,7 @@ from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
 from countermand.agents.langgraph.tracking.tasks import TaskTracker, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
+from countermand.agents.langgraph.transaction.rollback_notices import with_earlier_notice
 from countermand.agents.langgraph.transaction.run_recorder import never_failing
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
@@ -138,10 +139,17 @@ class WrappedGraphRun:
         return self._resolver is not None or self._deduplicator.key is not None or self.tracker.completion.continues
 
     @property
-    def may_end_at_pause(self) -> bool:
-        """Whether the next chunks have to wait for the saga's end, since their reader may leave at an interrupt."""
+    def earlier_notice(self) -> str:
+        """What the run's reply has to say about the rollbacks of earlier requests, since no reply has told of them."""
+        return "\n\n".join(self._resolver.new_notices) if self._resolver else ""
+
+    @property
+    def may_end_with_notice(self) -> bool:
+        """Whether the next chunks have to wait for the run's end, since their reader may leave at an interrupt."""
         pauses = self.tracker.pauses
-        return pauses.may_end_saga or (self._root.interrupted and pauses.may_name_breakpoint)
+        if pauses.may_end_saga:
+            return True
+        return self._root.interrupted and (pauses.may_name_breakpoint or bool(self.earlier_notice))
 
     @property
     def open_interrupts(self) -> tuple[Interrupt, ...]:
@@ -467,7 +475,7 @@ class WrappedGraphRun:
             if self.owns:
                 # An entrypoint that has caught its tasks' interrupts returns none of them.
                 interrupts = self._root.interrupts if self._root.stopped else ()
-                await self._deduplicator.keep(output, interrupts, caller)
+                await self._deduplicator.keep(with_earlier_notice(output, self.earlier_notice), interrupts, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 

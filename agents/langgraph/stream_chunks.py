@@ -11,7 +11,7 @@ same chunk has one of these forms, depending on the arguments of ``stream``::
     version="v2"                            {"type": "values", "ns": (), "data": state, "interrupts": ()}
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
@@ -19,6 +19,17 @@ from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.threads.thread import WRITER
+from countermand.saga.model.reports import SagaReport
+
+
+class RunResult(dict[str, Any]):
+    """A state that a run returns or yields. The report is an attribute, so the dict equals that of the plain graph.
+
+    Attributes:
+        report: Only the last state has this attribute, once a run with a saga of its own has ended.
+    """
+
+    report: SagaReport | None
 
 
 class StreamChunkFormat:
@@ -40,24 +51,33 @@ class StreamChunkFormat:
         # The model's last message in the ``messages`` stream, with its metadata.
         self._last_message: tuple[AIMessage, dict[str, object]] | None = None
 
-    def observe(self, chunk: Any) -> None:  # noqa: ANN401 - its form depends on the options
-        """Track the outermost graph's last state and the model's last message in LangGraph's chunks."""
-        if self.is_v2:
-            labels = [chunk["ns"], chunk["type"]]
-            data = chunk["data"]
-        elif self._has_mode_label or self._has_namespace_label:
-            *labels, data = chunk
-        else:
-            labels = []
-            data = chunk
-
-        # The namespace of the outermost graph is the empty tuple.
-        if "values" in self.modes and all(label in ((), "values") for label in labels):
-            self.last_values = data
-
+    def observe(self, chunk: object) -> object:
+        """Track the outermost graph's last state and the model's last message. Returns the chunk for the reader."""
+        labels, data = self._parts(chunk)
         is_message = "messages" in self.modes and (len(self.modes) == 1 or "messages" in labels)
         if is_message:
             self._record_message(data)
+        return self.with_state(chunk, lambda state: state)
+
+    def with_state(self, chunk: Any, change: Callable[[Any], object]) -> object:  # noqa: ANN401 - its form depends on the options
+        """Return a chunk with the outermost graph's state changed, as a ``RunResult``; any other chunk as it is."""
+        labels, state = self._parts(chunk)
+        # The namespace of the outermost graph is the empty tuple.
+        if "values" not in self.modes or any(label not in ((), "values") for label in labels):
+            return chunk
+        state = change(state)
+        self.last_values = RunResult(state) if type(state) is dict else state
+        if self.is_v2:
+            return {**chunk, "data": self.last_values}
+        return (*labels, self.last_values) if labels else self.last_values
+
+    def _parts(self, chunk: Any) -> tuple[Sequence[object], Any]:  # noqa: ANN401
+        """Split a chunk into its labels and its data."""
+        if self.is_v2:
+            return [chunk["ns"], chunk["type"]], chunk["data"]
+        if self._has_mode_label or self._has_namespace_label:
+            return chunk[:-1], chunk[-1]
+        return [], chunk
 
     def _record_message(self, data: tuple[Any, dict[str, object]]) -> None:
         message, _ = data

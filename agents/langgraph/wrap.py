@@ -36,12 +36,16 @@ from countermand.agents.langgraph.internals import (
 )
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
 from countermand.agents.langgraph.run import WrappedGraphRun
-from countermand.agents.langgraph.stream_chunks import StreamChunkFormat
+from countermand.agents.langgraph.stream_chunks import RunResult, StreamChunkFormat
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
 from countermand.agents.langgraph.threads.thread import WRITER
 from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
 from countermand.agents.langgraph.transaction.message_forms import in_form_of
-from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
+from countermand.agents.langgraph.transaction.rollback_notices import (
+    earlier_notice_message,
+    notice_messages,
+    with_earlier_notice,
+)
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller
 from countermand.saga.client.run_throttle import RunThrottle
@@ -79,12 +83,6 @@ class WrapArguments:
     options: TransactionOptions
     throttle: Callable[[], RunThrottle] | None = None
     always_raises: bool = False
-
-
-class RunResult(dict[str, Any]):
-    """The state that ``invoke`` returns. The report is an attribute, so the dict equals that of the plain graph."""
-
-    report: SagaReport | None
 
 
 def wrap(graph: GraphT, wrapping: WrapArguments) -> GraphT:
@@ -218,8 +216,7 @@ class _SagaStream:
                     if run.must_save:
                         SyncCaller(submit, run.save).wait()
                     with run.yielding_chunk():
-                        self._chunks.observe(chunk)
-                        yield chunk
+                        yield self._chunks.observe(chunk)
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback
             error = raised
         except BaseException as stop:
@@ -261,8 +258,7 @@ class _SagaStream:
                     if run.must_save:
                         await AsyncCaller(submit, run.save).wait()
                     with run.yielding_chunk():
-                        self._chunks.observe(chunk)
-                        yield chunk
+                        yield self._chunks.observe(chunk)
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback
             error = raised
         except BaseException as stop:
@@ -373,19 +369,30 @@ class _SagaStream:
         if messages := first.state.get("messages"):
             yield from chunks.of("messages", (messages[-1], {"langgraph_node": _REPEAT}))
         yield from chunks.of("updates", {"__interrupt__": first.interrupts} if first.interrupts else {_REPEAT: output})
-        # In version 2, LangGraph converts its output to the class of the graph's output schema.
-        is_typed = chunks.is_v2 and self._output_keys == self._graph.output_channels
-        yield from chunks.of("values", as_output(self._graph, output) if is_typed else output, first.interrupts)
+        yield from chunks.of("values", self._as_yielded(output), first.interrupts)
+
+    def _as_yielded(self, output: object) -> object:
+        """In version 2, LangGraph converts its output to the class of the graph's output schema."""
+        is_typed = self._chunks.is_v2 and self._output_keys == self._graph.output_channels
+        return as_output(self._graph, output) if is_typed else output
 
     # The end of a run.
 
     def _withholds(self, run: WrappedGraphRun, chunk: object) -> bool:
         """Keep the last chunks of a turn back until its saga has ended. Returns whether this is one of them."""
-        if self._withheld or run.may_end_at_pause:
+        if self._withheld or run.may_end_with_notice:
             self._withheld.append(chunk)
         return bool(self._withheld)
 
     def _conclude(
+        self, run: WrappedGraphRun, finished: TransactionFinished | None, error: Exception | None
+    ) -> Iterator[object]:
+        """Yield the run's last chunks, and then give the saga's report to the last state that the reader has got."""
+        yield from map(self._chunks.observe, self._last_chunks(run, finished, error))
+        if finished is not None and isinstance(self._chunks.last_values, RunResult):
+            self._chunks.last_values.report = finished.report
+
+    def _last_chunks(
         self, run: WrappedGraphRun, finished: TransactionFinished | None, error: Exception | None
     ) -> Iterator[object]:
         """Raise the error with which the run ends, or yield the chunks that report its rollback.
@@ -399,7 +406,7 @@ class _SagaStream:
         if finished is None:
             if error is not None:
                 raise error
-            yield from self._withheld
+            yield from self._rest_of_answer(run)
             return
 
         self._ended.append(finished)
@@ -412,7 +419,23 @@ class _SagaStream:
         elif failure := error or finished.failure:
             raise failure
         else:
+            yield from self._rest_of_answer(run)
+
+    def _rest_of_answer(self, run: WrappedGraphRun) -> Iterator[object]:
+        """Yield the last chunks of a run whose own answer stands, with the notice of any earlier request."""
+        chunks = self._chunks
+        told = with_earlier_notice(run.tracker.output, run.earlier_notice)
+        if told is run.tracker.output:
             yield from self._withheld
+            return
+
+        output = self._as_yielded(told)
+        yield from chunks.of_notice(earlier_notice_message(run.earlier_notice))
+        yield from chunks.of("updates", {WRITER: {"messages": told["messages"][-1:]}})
+        yield from chunks.of("values", output)
+        for chunk in self._withheld:
+            # A state that is a dict may also have the run's interrupts.
+            yield chunks.with_state(chunk, lambda state: state | told if isinstance(state, dict) else output)
 
     def _conclude_without_commit(
         self, run: WrappedGraphRun, finished: TransactionFinished, report: SagaReport, error: Exception | None
@@ -425,15 +448,16 @@ class _SagaStream:
             raise finished.note_on(own_error)
         if error is None and (undid_nothing(report) or finished.is_only_incomplete):
             # The run had no effect, or its effects were kept despite a gap in its work. So its answer is still true.
-            yield from self._withheld
+            yield from self._rest_of_answer(run)
             return
 
+        notice = f"{run.earlier_notice}\n\n{finished.notice}" if run.earlier_notice else finished.notice
         # A graph that has raised has no output.
         state: Any = self._chunks.last_values if run.tracker.output is None else run.tracker.output
         messages = state.get("messages") if isinstance(state, dict) else None
         added = []
         if isinstance(messages, list):
-            added = notice_messages(messages, report, finished.notice)
+            added = notice_messages(messages, report, notice)
             state = {**state, "messages": [*messages, *in_form_of(messages, added)]}
             if STRUCTURED_RESPONSE in state:
                 # It was written before the rollback, and may confirm what is undone.
@@ -450,7 +474,7 @@ class _SagaStream:
             raise finished.note_on(rolled_back) from cause
 
         # Without a state, the notice is all that the caller gets.
-        added = added or notice_messages([], report, finished.notice)
+        added = added or notice_messages([], report, notice)
         yield from self._chunks.of_notice(added[-1])
         yield from self._chunks.of("updates", {WRITER: {"messages": in_form_of(messages or (), added)}})
         if run.open_interrupts:

@@ -33,11 +33,12 @@ from countermand.agents.langgraph.options import (
     PrincipalSource,
     TransactionOptions,
 )
+from countermand.agents.langgraph.stream_chunks import RunResult
 from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.langgraph.transaction.transaction import Transaction
-from countermand.agents.langgraph.wrap import GraphT, RunResult, WrapArguments, wrap, wrapping_of
+from countermand.agents.langgraph.wrap import GraphT, WrapArguments, wrap, wrapping_of
 from countermand.agents.notices import NoticeRenderer
 from countermand.application.engine import ApplicationEngine, EngineRegistry, WorkerOptions
 from countermand.application.names import checked_id, default_name, task_queue_of
@@ -272,8 +273,8 @@ class Countermand:
         A result has the report from the end of its run. The other two are current, with any recovery or revocation.
 
         Args:
-            source: What ``invoke`` of a wrapped graph has returned; or the ``id`` of a saga; or with ``config``, a
-                wrapped graph that has a checkpointer.
+            source: What ``invoke`` of a wrapped graph has returned, or the last state of a stream that has ended; or
+                the ``id`` of a saga; or with ``config``, a wrapped graph that has a checkpointer.
             config: The thread; with a ``checkpoint_id``, the run that has written that checkpoint.
             scope: The signed-in user, who then finds only the sagas that they have started or that act for them.
 
@@ -808,9 +809,10 @@ def _report_in(result: object) -> SagaReport | None:
     """The report that a wrapped graph has attached to its result."""
     # With ``version="v2"``, LangGraph returns an object that has the state as its ``value``.
     state = getattr(result, "value", result)
-    if not isinstance(state, RunResult):
+    if not isinstance(state, RunResult) or not hasattr(state, "report"):
         raise TypeError(
-            f"this {type(result).__name__} is not the state of a run with a saga of its own: use "
-            "report(graph, config), or the report of 'with sagas.transaction() as saga:'"
+            f"this {type(result).__name__} is neither the result of a run with a saga of its own, nor the last state "
+            "of a stream that has ended: use report(graph, config), or the report of "
+            "'with sagas.transaction() as saga:'"
         )
     return state.report

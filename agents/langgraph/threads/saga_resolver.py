@@ -57,7 +57,7 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTracker
-from countermand.agents.langgraph.transaction.rollback_notices import texts_of
+from countermand.agents.langgraph.transaction.rollback_notices import had_effects, texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import AccessDenied, AnswerConflict, CountermandError, NothingToResume
@@ -81,6 +81,7 @@ class SagaResolver:
         claim: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
+        new_notices: The texts that this run has added to the thread about effects that earlier sagas have rolled back.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class SagaResolver:
         self.config = start.config
         self.since = ""
         self.updater: ThreadUpdater | None = None
+        self.new_notices: list[str] = []
         self._transaction = tracker.countermand_scope.transaction
         self.claim = ResumeClaim(self._transaction, thread, start.input)
         self._tracker = tracker
@@ -292,19 +294,23 @@ class SagaResolver:
         self.since = origin.saga_ref.since if origin and origin.is_unfinished else newest
         return fork
 
-    async def _notify(self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller) -> None:
-        """Give the run the notices of earlier sagas, such as those that other branches have left in effect."""
+    async def _notify(self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller) -> bool:
+        """Give the run the notices of earlier sagas, such as those that other branches have left in effect.
+
+        Returns whether its input has got any.
+        """
         if not notices:
-            return
+            return False
         if not self._is_resuming:
             for report, notice in notices:
                 await self.thread.append_notice(report, notice, caller, run_id=None)
-            return
+            return False
         # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
         update = await self.thread.with_notices(notices, caller, begins_turn=self._tracker.completion.begins_turn)
         if update:
             command = self.input if isinstance(self.input, Command) else Command()
             self.input = with_first_write(command, self.thread.graph, "messages", update)
+        return bool(update)
 
     async def _add_overlapping_spending(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
         """Add the spending of the runs that overlapped with the thread's last run, which its saga ref lacks."""
@@ -386,15 +392,17 @@ class SagaResolver:
                 check_tools(RunState.of(progress), transaction.graph_tools)
 
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
-        for_input: list[tuple[SagaReport, str]] = []
+        notices: list[tuple[SagaReport, str]] = []
         for report in news:
-            notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
+            notice, details = await texts_of(transaction, report, earlier=True)
             if self._is_resuming:
-                for_input.append((report, notice))
+                notices.append((report, notice))
             elif await self.thread.append_notice(report, notice, caller, run_id=origin.run_id):
                 logger.warning("saga %s: %s", report.id, details)
                 caller.send(report_event(report))
-        await self._notify(for_input, caller)
+                notices.append((report, notice))
+        if not self._is_resuming or await self._notify(notices, caller):
+            self.new_notices += [notice for report, notice in notices if had_effects(report)]
         return saga_ref
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:

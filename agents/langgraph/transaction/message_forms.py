@@ -58,6 +58,21 @@ def in_form_of(messages: Sequence[object], added: Sequence[BaseMessage]) -> Sequ
     return [message for message in converted if message != messages[-1]]
 
 
+def preceded_by(text: str, message: object) -> object | None:
+    """Return a copy of a model's or a tool's message that begins with a text; None for any other message."""
+    content = _field(message, "content")
+    is_reply = _is_answer(message) or isinstance(message, ToolMessage)
+    if not is_reply or not isinstance(message, BaseMessage | dict):
+        return None
+    if isinstance(content, list):
+        content = [{"type": "text", "text": f"{text}\n\n"}, *content]
+    else:
+        content = f"{text}\n\n{content}" if content else text
+    if isinstance(message, BaseMessage):
+        return message.model_copy(update={"content": content})
+    return cast("dict[str, object]", message) | {"content": content}
+
+
 def _unanswered(messages: Sequence[object]) -> dict[str, _Call]:
     last_answer = next((index for index in reversed(range(len(messages))) if _is_answer(messages[index])), 0)
     calls: dict[str, _Call] = {}

@@ -6,15 +6,17 @@
 """
 
 import asyncio
+import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 
-from countermand.agents.langgraph.transaction.message_forms import unanswered_calls
+from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE
+from countermand.agents.langgraph.transaction.message_forms import in_form_of, preceded_by, unanswered_calls
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.saga.history.described_tools import tools_for
@@ -113,3 +115,30 @@ def notice_messages(messages: Sequence[object], report: SagaReport, notice: str)
         for call_id, name in unanswered_calls(messages).items()
     ]
     return [*answers, last]
+
+
+def had_effects(report: SagaReport) -> bool:
+    """Whether a rollback has undone an effect, or has left one."""
+    return bool(report.residuals) or any(step.was_undone and step.tool != RESERVE_LIMIT for step in report.steps)
+
+
+def earlier_notice_message(notice: str) -> BaseMessage:
+    """The notice of an earlier request as a message of the reply. The thread has its own, with another id."""
+    return as_notice(AIMessage(notice, id=uuid.uuid4().hex), NoticeKind.ROLLBACK)
+
+
+def with_earlier_notice(state: Any, notice: str) -> Any:  # noqa: ANN401 - the graph defines its state
+    """Return a run's output with the notice of an earlier request in its last message; without either, as it is.
+
+    Many applications show only that message. It must keep the run's own answer, which may confirm a new booking.
+    """
+    match state:
+        case {"messages": [*before, last]} if notice:
+            messages: list[object] = [*before, last]
+        case _:
+            return state
+    # The message of a structured response is data, which a text would break.
+    is_data = state.get(STRUCTURED_RESPONSE) is not None and not unanswered_calls(messages)
+    if not is_data and (reply := preceded_by(notice, last)):
+        return {**state, "messages": [*before, reply]}
+    return {**state, "messages": [*messages, *in_form_of(messages, [earlier_notice_message(notice)])]}

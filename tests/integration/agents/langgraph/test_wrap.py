@@ -211,3 +211,19 @@ def test_a_script_that_is_run_again_shares_its_worker(sagas: Countermand, desk: 
         rerun.close()
 
     assert ([thread.is_alive() for thread in started], desk.booked) == ([False], ["seat"] * 3)
+
+
+@pytest.mark.parametrize(
+    ("script", "state"), [("", None), ("book:seat", "committed"), ("book:a book:car", "compensated")]
+)
+def test_the_last_state_of_a_stream_has_the_report_once_the_stream_has_ended(sagas, script, state):
+    agent = sagas.wrap(Desk().agent(*script.split()), on_rollback="return")
+    stream = agent.stream(GO, stream_mode="values")
+    first = next(stream)
+    with pytest.raises(TypeError, match="last state of a stream"):
+        sagas.report(first)
+
+    *_, last = stream
+
+    report = sagas.report(last)
+    assert (report and report.state) == state
