@@ -8,7 +8,7 @@ from countermand import Countermand, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel
 
 
-@compensable(undo=lambda call: print("cancelled", call.result), refusals=(ToolException,), alternatives=[])
+@compensable(undo=lambda call: print("cancelled", call.result), refusals=(ToolException,))
 @tool
 def book(item: str) -> str:
     """Book a flight, a hotel or a car."""

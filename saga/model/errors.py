@@ -263,7 +263,7 @@ class ToolMissing(CountermandError):
         named = ", ".join(map(repr, sorted(names)))
         super().__init__(
             f"unknown tool {named}: load the application that declares it, by COUNTERMAND_APP=<module:attribute>, "
-            "for the worker and for this command"
+            "for the worker and for this command. If it is loaded, register the tool: pass it to Countermand(...)"
         )
         self.names = names
 

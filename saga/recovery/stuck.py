@@ -90,7 +90,8 @@ _WHAT_TO_DO = {
     StuckCause.PAYLOAD: "terminate it: recovery then undoes it step by step, each by reference to its history",
     StuckCause.NONDETERMINISM: "run a worker of the release that started it, or reset it to a point before the code "
     "differed; if you terminate it, recovery undoes it, as it does with a graph's saga after an hour",
-    StuckCause.MISSING_TOOLSET: "load the application (COUNTERMAND_APP) and restart the worker; it then resumes",
+    StuckCause.MISSING_TOOLSET: "load the application (COUNTERMAND_APP), pass the tool to its Countermand(...), and "
+    "restart the worker; it then resumes",
     StuckCause.RELEASE: "start a worker of a release that has it, and it resumes; or cancel it, and it is undone",
     StuckCause.NO_WORKER: "start a worker on its task queue; it then resumes",
     StuckCause.UNDELIVERED: "repair what it writes to; it is retried by itself",

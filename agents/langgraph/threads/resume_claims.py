@@ -170,9 +170,11 @@ class ResumeClaim:
         for log in await self._logs(origin, caller):
             of_run = [claim for claim in log.claims if claim.saga in {origin.saga_ref.saga, ""}]
             if any(claim.answers.keys() - self._answers.keys() for claim in of_run):
+                # The id is not in the message: it has to come from the question that the user has seen.
                 raise CountermandError(
-                    "the answer was not used, since it could be a copy of the run's last one: name the question that "
-                    "it answers, as in Command(resume={interrupt.id: answer}), or give it an idempotency_key of its own"
+                    "the answer was not used, since it could be a copy of the run's last one, and the run still waits: "
+                    'send Command(resume={result["__interrupt__"][0].id: answer}), with the result that has asked; or '
+                    "give each answer an idempotency_key of its own"
                 )
 
     def _inherit_last_claim(self, origin: StartingCheckpoint) -> None:

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
+from typing import Any, cast
 
 from langgraph.types import Command
 
@@ -188,10 +189,19 @@ def probe(tool: ReviewedTool) -> str:
 
 def once_per(tool: ReviewedTool, *, has_principal: bool) -> str:
     """``once_per`` with all arguments that are single values; empty if there is none."""
-    scalars = {"string", "integer", "number"}
-    fields = _fields([name for name, schema in tool.arguments.items() if str(schema.get("type")) in scalars])
+    fields = _fields([name for name, schema in tool.arguments.items() if _is_single_value(schema)])
     user = ["{principal.user}"] if has_principal else []
     return f"once_per={literal(':'.join([*user, *fields]))}" if fields else ""
+
+
+def _is_single_value(schema: Mapping[str, Any]) -> bool:
+    """Whether an argument is a text or a number, also an optional one: that may be what names the customer."""
+    kinds: set[str] = set()
+    for choice in schema.get("anyOf", [schema]):
+        kind = choice.get("type")
+        kinds.update(cast("list[str]", kind) if isinstance(kind, list) else [kind])
+    kinds.discard("null")
+    return bool(kinds) and kinds <= {"string", "integer", "number"}
 
 
 def undoable(tool: ReviewedTool) -> str:

@@ -99,8 +99,9 @@ class Question(Enum):
     )
     ONCE_PER = _optional(
         "Is a second call with the same values always a mistake, such as a double submit? Say yes only if the values "
-        "name the customer too, and add a probe, or a booking that was cancelled can't be made again. (For a request "
-        'that is sent twice, pass its id as config["configurable"]["idempotency_key"].) Add to the decorator:'
+        "name the customer too, and add a probe, or a booking that was cancelled can't be made again. A call that "
+        "lacks one of the values is never taken for a repeat. (For a request that is sent twice, pass its id as "
+        'config["configurable"]["idempotency_key"].) Add to the decorator:'
     )
     IRREVERSIBLE = _optional(
         "May the call wait until the run has succeeded, and go without a person's approval? By default it pauses the "

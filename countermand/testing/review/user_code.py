@@ -6,6 +6,7 @@ functions, and that variable among its values. Libraries are not followed.
 
 import ast
 import builtins
+import csv
 import dis
 import inspect
 import sys
@@ -14,7 +15,8 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Self, TypeVar, cast
 
@@ -162,7 +164,21 @@ def is_users(value: object) -> bool:
         namespace = getattr(sys.modules.get(module), "__dict__", {})
     file = str(namespace.get("__file__") or "")
     is_ours = str(namespace.get("__name__")).partition(".")[0] == "countermand"
-    return bool(file) and not file.startswith(_LIBRARY_FOLDERS) and not is_ours
+    return bool(file) and not is_ours and not _is_installed(file)
+
+
+@cache
+def _is_installed(file: str) -> bool:
+    """Whether a file belongs to Python, or to a package in any folder, as after ``pip install --target``."""
+    path = Path(file)
+    return file.startswith(_LIBRARY_FOLDERS) or any(path in _files_installed_in(folder) for folder in path.parents)
+
+
+@cache
+def _files_installed_in(folder: Path) -> set[Path]:
+    # ``importlib.metadata`` would also list the user's sources, from the ``egg-info`` of an editable install.
+    records = [record.read_text(encoding="utf-8") for record in folder.glob("*.dist-info/RECORD")]
+    return {folder / row[0] for row in csv.reader("\n".join(records).splitlines()) if row}
 
 
 def variables_of(function: FunctionType) -> dict[str, object]:

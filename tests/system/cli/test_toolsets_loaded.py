@@ -24,7 +24,7 @@ from tests.support.servers.namespaces import new_namespace
 
 MISSING = (
     "unknown tool 'spend': load the application that declares it, by COUNTERMAND_APP=<module:attribute>, "
-    "for the worker and for this command"
+    "for the worker and for this command. If it is loaded, register the tool: pass it to Countermand(...)"
 )
 NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 

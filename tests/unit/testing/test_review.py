@@ -334,3 +334,27 @@ agent = create_agent(ScriptedModel.calling("update_order"), [update_order])
     report = reviewed(source.replace("# update_order", "\n".join(question.lines)))
 
     assert "id_of_order" in asked(report, "undefined_name")[0].evidence
+
+
+def test_once_per_is_suggested_with_the_optional_arguments_too(reviewed: Reviewer) -> None:
+    source = program().replace("(at: str)", "(at: str, guest: int | None = None, dishes: list[str] | None = None)")
+
+    (question,) = asked(reviewed(source), "once_per")
+
+    assert [*question.lines] == ['once_per="{args.at}:{args.guest}",']
+
+
+@pytest.mark.parametrize(("listed", "is_users"), [("vendor.py", False), ("__editable__.vendor.pth", True)])
+def test_a_package_is_a_library_in_whichever_folder_it_is_installed(
+    reviewed: Reviewer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listed: str, *, is_users: bool
+) -> None:
+    target = tmp_path / "lib"
+    (target / "vendor-1.0.dist-info").mkdir(parents=True)
+    (target / "vendor-1.0.dist-info/RECORD").write_text(f"{listed},,\n")
+    (target / "vendor.py").write_text("def cancel(call):\n    return not_defined\n")
+    monkeypatch.syspath_prepend(target)
+
+    report = reviewed("import vendor\n" + program(declaration="probe=vendor.cancel,"))
+    del sys.modules["vendor"]
+
+    assert bool(asked(report, "undefined_name")) == is_users

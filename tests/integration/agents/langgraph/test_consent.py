@@ -32,7 +32,7 @@ def test_a_second_approval_needs_an_id_or_a_key(sagas, asked_by, named_by):
     desk, agent, yes = two_approvals(sagas, asked_by)
     (second,) = agent.invoke(Command(resume=yes), THREAD)["__interrupt__"]
 
-    with pytest.raises(CountermandError, match=r"resume=\{interrupt.id: answer\}"):
+    with pytest.raises(CountermandError, match=r'Command\(resume=\{result\["__interrupt__"\]\[0\].id: answer\}\)'):
         agent.invoke(Command(resume=yes), THREAD)
     assert desk.booked == ["seat"]
 

@@ -235,6 +235,6 @@ async def test_the_conversation_learns_the_end(
 
         async def is_told() -> bool:
             context = await settled_context(env.client, talk.chat.session)
-            return "Nothing remains in effect" in str(context.messages[-1])
+            return "Nothing of it remains in effect" in str(context.messages[-1])
 
         await until(is_told)
