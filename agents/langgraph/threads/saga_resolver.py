@@ -81,7 +81,7 @@ class SagaResolver:
         claim: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
-        new_notices: The texts that this run has added to the thread about effects that earlier sagas have rolled back.
+        new_notices: For the run's reply: the rollbacks of earlier sagas of which the thread has only now learned.
     """
 
     def __init__(
@@ -394,7 +394,7 @@ class SagaResolver:
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
         notices: list[tuple[SagaReport, str]] = []
         for report in news:
-            notice, details = await texts_of(transaction, report, earlier=True)
+            notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
             if self._is_resuming:
                 notices.append((report, notice))
             elif await self.thread.append_notice(report, notice, caller, run_id=origin.run_id):
@@ -402,7 +402,9 @@ class SagaResolver:
                 caller.send(report_event(report))
                 notices.append((report, notice))
         if not self._is_resuming or await self._notify(notices, caller):
-            self.new_notices += [notice for report, notice in notices if had_effects(report)]
+            # In the thread, a notice follows its own request. In the reply, it follows a later one.
+            untold = [report for report, _ in notices if had_effects(report)]
+            self.new_notices = [(await texts_of(transaction, report, earlier=True)).notice for report in untold]
         return saga_ref
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:

@@ -195,7 +195,7 @@ async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sag
     first, last = [message.text for message in (await trip.say())["messages"] if "Reference:" in message.text]
     assert "still working on the cancellation" in first
     assert last.startswith("An earlier")
-    assert "Nothing remains in effect." in last
+    assert "Nothing of it remains in effect." in last
 
 
 async def test_a_message_during_a_payment_is_read_after_it(sagas: Countermand, desk: Desk) -> None:
