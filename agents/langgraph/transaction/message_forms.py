@@ -60,12 +60,12 @@ def in_form_of(messages: Sequence[object], added: Sequence[BaseMessage]) -> Sequ
 
 def preceded_by(text: str, message: object) -> object | None:
     """Return a copy of a model's or a tool's message that begins with a text; None for any other message."""
-    content = _field(message, "content")
+    content: object = _field(message, "content")
     is_reply = _is_answer(message) or isinstance(message, ToolMessage)
     if not is_reply or not isinstance(message, BaseMessage | dict):
         return None
     if isinstance(content, list):
-        content = [{"type": "text", "text": f"{text}\n\n"}, *content]
+        content = [{"type": "text", "text": f"{text}\n\n"}, *cast("list[object]", content)]
     else:
         content = f"{text}\n\n{content}" if content else text
     if isinstance(message, BaseMessage):
