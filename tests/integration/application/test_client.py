@@ -108,7 +108,10 @@ async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Counte
         graph = library.wrap(chain(lend_first, checkpointer=InMemorySaver()))
 
         async def before_the_next_message() -> str:
-            return (await graph.ainvoke(GO, THREAD))["messages"][-2].text
+            *_, notice, _message, reply = (await graph.ainvoke(GO, THREAD))["messages"]
+            # This graph gives no answer, so its reply is only the notice.
+            assert reply.text == notice.text
+            return notice.text
 
         report = library.report(await graph.ainvoke(GO, THREAD))
         assert report
