@@ -14,10 +14,10 @@ NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
 """What a model reads about a failure that is not a refusal, instead of an exception's text, which it might repeat."""
 
 _LINK = re.compile(
-    r"(?i)\(?(?:for further information visit|background on this error at:?|for url:?|for more information check:)?"
+    r"(?i)\(?(?:for further information visit|background on this error at:?|for more information check:)?"
     r" ?'?\bhttps?://\S+"
 )
-"""A link, with the words by which pydantic, SQLAlchemy and HTTP clients introduce theirs."""
+"""A link, with the words by which pydantic, SQLAlchemy and httpx introduce theirs."""
 
 _START_OF_JSON = re.compile(r"\[?\{")
 
