@@ -35,7 +35,7 @@ from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.task_positions import PositionSegment
 from countermand.agents.langgraph.threads.branches import TurnEnd
 from countermand.agents.langgraph.threads.checkpointer import GuardedCheckpointer
-from countermand.agents.langgraph.threads.commit_checks import check_result, check_session_limit, needs_check
+from countermand.agents.langgraph.threads.commit_checks import check_result, needs_check
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RequestDeduplicator, RunArguments
 from countermand.agents.langgraph.threads.resume_after_deploy import check_release
 from countermand.agents.langgraph.threads.saga_resolver import SagaResolver, report_event
@@ -468,8 +468,8 @@ class WrappedGraphRun:
         output = self.tracker.output
         check = self._options.check
         try:
-            if self._resolver:
-                await check_session_limit(transaction, self._resolver.thread, caller, since=self._resolver.since)
+            if self._resolver and self._resolver.limit_check:
+                await self._resolver.limit_check.before_commit(caller)
             if check and needs_check(transaction, is_own=self.owns):
                 await check_result(check, output, transaction, caller)
             if self.owns:

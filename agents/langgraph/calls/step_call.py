@@ -10,7 +10,7 @@ During a request, the saga hands each attempt back to the caller, where the tool
 """
 
 import uuid
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
@@ -417,6 +417,7 @@ class StepCall:
             self._code.context,
             caller,
             partial(self._code.job, invocation, args),
+            checks=self._limit_checks(caller),
         )
         origin = transaction.caller_threads.add(caller)
         self._code.context.origin = None if dispatcher.detached else origin
@@ -433,6 +434,16 @@ class StepCall:
             # The tool called ``interrupt()``. A repeat doesn't run the tool, and must skip its resume values.
             record.interrupts = len(self._code.resume_values.indexes)
         return reply
+
+    def _limit_checks(self, caller: WaitingCaller) -> list[Callable[[], Awaitable[None]]]:
+        """The checks of the session's limit, if the call makes spending final. That of the commit would be too late."""
+        transaction = self._transaction
+        is_after_pivot = any(effect.is_pivot for effect in transaction.calls.effects())
+        makes_spending_final = self._tool.price is not None if is_after_pivot else self._record.is_pivot
+        # The turns of a served conversation don't overlap.
+        if transaction.served or not makes_spending_final:
+            return []
+        return [partial(check, caller) for check in transaction.threads.limit_checks.values()]
 
     def _with_edits(self) -> ToolInvocation:
         """The call with the arguments that a reviewer has put in place of the model's. Raises ``PolicyRefused``."""

@@ -153,10 +153,10 @@ async def branches(
     return found
 
 
-async def spent_on(
-    thread: GraphThread, transaction: Transaction, caller: WaitingCaller, *, since: str, until: str | None = None
-) -> dict[str, tuple[StepExpense, ...]]:
-    """By saga, the spending of the runs that have written to any branch of a thread between two checkpoints."""
+async def sagas_between(
+    thread: GraphThread, caller: WaitingCaller, *, since: str, until: str | None = None
+) -> Sequence[str]:
+    """The sagas of the runs that have written to any branch of a thread between two checkpoints."""
     saga_ids: list[str] = []
     async with aclosing(_newest_first(thread, caller, _FIRST_PAGE)) as checkpoints:
         async for saved in checkpoints:
@@ -167,9 +167,13 @@ async def spent_on(
             is_too_new = until and checkpoint_id > until
             if saga_ref and not is_too_new:
                 saga_ids.append(saga_ref.saga)
+    return without_repeats(*saga_ids)
 
+
+async def spent_in(saga_ids: Sequence[str], transaction: Transaction) -> dict[str, tuple[StepExpense, ...]]:
+    """By saga, the spending that counts against limits."""
     spent: dict[str, tuple[StepExpense, ...]] = {}
-    for saga_id in without_repeats(*saga_ids):
+    for saga_id in saga_ids:
         if progress := await transaction.saga(saga_id).progress():
             state = SessionPolicyState(spent=progress.spent)
             if progress.ended is not None and progress.spent:
@@ -180,7 +184,7 @@ async def spent_on(
 
 
 def spent_by_others(by_saga: dict[str, tuple[StepExpense, ...]], own_saga: str) -> SessionPolicyState:
-    """Add up what ``spent_on`` has found, without the spending of one saga."""
+    """Add up what ``spent_in`` has found, without the spending of one saga."""
     spent: list[StepExpense] = []
     for saga_id, expenses in by_saga.items():
         if saga_id != own_saga:

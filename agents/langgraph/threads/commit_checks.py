@@ -1,6 +1,6 @@
-"""The last checks of a run that has reached its end: the application's ``check``, and the session's limit.
+"""Runs the application's ``check`` of a run that has reached its end.
 
-Both come before the commit and before the queued calls. Either one can keep the saga from committing.
+It comes before the commit and before the queued calls, and can keep the saga from committing.
 """
 
 import asyncio
@@ -10,55 +10,15 @@ from functools import partial
 
 from countermand.agents.langgraph.options import CommitCheck
 from countermand.agents.langgraph.table.refusals import replacements_in
-from countermand.agents.langgraph.threads.branches import spent_by_others, spent_on
-from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.transaction.commit import why_unfinished
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import WaitingCaller, blocking
-from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.reports import SagaReport, SagaState
-from countermand.saga.policy.limits import check_session
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.tools.adapters.saga_tool import reading_for_saga
 from countermand.tools.callbacks import call_for_future
-
-
-def session_limit(transaction: Transaction) -> Limit:
-    """The limit on what all runs of a transaction's thread may spend together."""
-    return (transaction.options.policy or Policy()).limits.session
-
-
-async def check_session_limit(
-    transaction: Transaction, thread: GraphThread, caller: WaitingCaller, *, since: str
-) -> None:
-    """Abort a run that exceeds the session's limit together with the runs that have overlapped with it.
-
-    Say the limit is 100, and two runs of a thread spend 60 each at the same time. The policy of each lets its call
-    pass. A run checks again once its last call and checkpoint are done, so the later one sees all 120.
-
-    Args:
-        transaction: The run's transaction.
-        thread: The run's thread.
-        caller: Uses the checkpointer.
-        since: The thread's newest checkpoint before the run began.
-    """
-    limit = session_limit(transaction)
-    if not (transaction.calls.effects() and limit.is_set):
-        return
-    by_saga = await spent_on(thread, transaction, caller, since=since)
-    own = by_saga.get(transaction.saga_client.id, ())
-    session = transaction.earlier.policy_state.merged(spent_by_others(by_saga, transaction.saga_client.id))
-    # An expense of this saga that ``earlier`` has too must not count twice.
-    others = [expense for expense in session.spent if expense not in own]
-    try:
-        check_session(limit, others, own)
-    except PolicyRefused as refusal:
-        decision = transaction.run_state.requested_outcome
-        if not decision.abort_reason:
-            decision.abort(f"another run of this thread has spent too: {refusal}")
 
 
 def needs_check(transaction: Transaction, *, is_own: bool) -> bool:

@@ -38,15 +38,16 @@ from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
     branches,
+    sagas_between,
     spent_by_others,
-    spent_on,
+    spent_in,
 )
-from countermand.agents.langgraph.threads.commit_checks import session_limit
 from countermand.agents.langgraph.threads.idempotent_requests import RequestDeduplicator, RunArguments
 from countermand.agents.langgraph.threads.previous_saga import awaits_provider, catch_up, is_open, resume
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_release, check_tools
 from countermand.agents.langgraph.threads.resume_claims import ResumeClaim
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
+from countermand.agents.langgraph.threads.session_limit import SessionLimitCheck, session_limit
 from countermand.agents.langgraph.threads.taint_store import TaintStore
 from countermand.agents.langgraph.threads.thread import (
     REMEMBERED,
@@ -82,6 +83,7 @@ class SagaResolver:
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
         new_notices: For the run's reply: the rollbacks of earlier sagas of which the thread has only now learned.
+        limit_check: Counts the spending of overlapping runs; None until the run has joined, or without a session limit.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class SagaResolver:
         self.since = ""
         self.updater: ThreadUpdater | None = None
         self.new_notices: list[str] = []
+        self.limit_check: SessionLimitCheck | None = None
         self._transaction = tracker.countermand_scope.transaction
         self.claim = ResumeClaim(self._transaction, thread, start.input)
         self._tracker = tracker
@@ -115,6 +118,11 @@ class SagaResolver:
     def _is_resuming(self) -> bool:
         """Whether the input continues the thread's last run, as opposed to a new message."""
         return self.input is None or isinstance(self.input, Command)
+
+    @property
+    def _thread_key(self) -> tuple[int, str]:
+        """Tells the thread from the others on which a block has run graphs."""
+        return id(self.thread.graph.checkpointer), self.thread.id
 
     @property
     def _may_meet_saga(self) -> bool:
@@ -206,6 +214,9 @@ class SagaResolver:
         await fork.pass_on()
         await self._taint_store.load_taint(caller)
         await self._report_end_to_thread(origin, fork, caller)
+        if session_limit(transaction).is_set:
+            self.limit_check = SessionLimitCheck(transaction, self.thread, self.since, caller)
+            transaction.threads.limit_checks[self._thread_key] = self.limit_check.before_call
 
         transaction.run_state.graphs.resumed_by.extend(self._deduplicator.resumed_by)
         saga_ref = self._next_saga_ref(before, fork)
@@ -317,7 +328,8 @@ class SagaResolver:
         transaction = self._transaction
         if not (session_limit(transaction).is_set and self._may_meet_saga):
             return
-        by_saga = await spent_on(self.thread, transaction, caller, since=origin.saga_ref.since, until=self.thread.start)
+        saga_ids = await sagas_between(self.thread, caller, since=origin.saga_ref.since, until=self.thread.start)
+        by_saga = await spent_in(saga_ids, transaction)
         transaction.earlier.inherit(spent_by_others(by_saga, origin.saga_ref.saga))
 
     # The thread's last saga.
@@ -535,7 +547,7 @@ class SagaResolver:
         # By then the run has written checkpoints of its own, and a notice belongs after the newest.
         head = replace(thread, checkpoint_id=None)
         self.updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
-        transaction.threads.observers[id(thread.graph.checkpointer), thread.id] = self.updater
+        transaction.threads.observers[self._thread_key] = self.updater
         # Otherwise the transaction marks its threads when it starts its saga.
         if transaction.saga_client.started:
             await self.updater.mark(caller)

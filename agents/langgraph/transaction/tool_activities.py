@@ -14,7 +14,7 @@ If the process has died, any other process runs the undo, as ``ToolActivities.re
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import get_type_hints
@@ -29,7 +29,8 @@ from typing_extensions import override
 from countermand.saga.client.loop_bridge import CallerJob, WaitingCaller
 from countermand.saga.execution.activities import activities_of, run_step
 from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED, STEP_ID, UNAVAILABLE, StepInput
-from countermand.saga.model.errors import NotCalled
+from countermand.saga.model.errors import NotCalled, NotStarted, ToolRefused
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, runs_on_worker
@@ -55,6 +56,9 @@ class AttemptDispatcher:
 
     So the tool's code runs in its graph's own thread and context. Used only on the engine's loop.
 
+    Args:
+        checks: Run once the saga has admitted the call, before the tool's code. They may raise ``ToolRefused``.
+
     Attributes:
         context: The caller's context, which the call's undo gets too.
         detached: Whether the activity runs the tool's code itself, as for a queued call or a worker's tool.
@@ -69,7 +73,10 @@ class AttemptDispatcher:
         context: CapturedCallContext,
         caller: WaitingCaller,
         attempt: Callable[[StepContext], CallerJob[BaseModel]],
+        *,
+        checks: Sequence[Callable[[], Awaitable[None]]],
     ) -> None:
+        self._checks = checks
         self._activities = activities
         self.context = context
         self._caller = caller
@@ -94,6 +101,11 @@ class AttemptDispatcher:
         outcomes = [attempt.outcome for attempt in self._attempts if attempt.outcome.done()]
         has_failed = any(outcome.cancelled() or outcome.exception() for outcome in outcomes)
         return has_failed or time.monotonic() - self._sent > _SLOW_CALL
+
+    @property
+    def checked_tool(self) -> ToolSpec:
+        """The ``tool``, whose function first runs the checks that have yet to pass."""
+        return replace(self.tool, forward=self._check_and_forward) if self._checks else self.tool
 
     def register(self, saga_id: str, request_id: str) -> None:
         """Start to receive the activities of a request, and keep what the call's undo needs."""
@@ -121,6 +133,22 @@ class AttemptDispatcher:
         self._closed = True
         for attempt in self._attempts:
             attempt.outcome.cancel()
+
+    async def _check_and_forward(self, step: StepContext, args: BaseModel) -> BaseModel:
+        """However a check fails, the tool's code has not run. So the call must not be left in doubt."""
+        try:
+            for check in self._checks:
+                await check()
+        except ToolRefused:
+            raise
+        except asyncio.CancelledError:
+            raise NotCalled("not run, because it was stopped while its limit was being checked") from None
+        except Exception as error:
+            reason = "not run, because its limit could not be checked"
+            raise NotStarted(for_developer(reason, as_one_line(error))) from error
+        # A resend must not be refused: this attempt may have its effect.
+        self._checks = ()
+        return await self.tool.forward(step, args)
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         """Stand in for the tool's function in the activity: offer the attempt to the caller, and await its result."""
@@ -220,7 +248,7 @@ class ToolActivities:
         dispatcher = self._accept(step)
         self.enter_application()
 
-        call = asyncio.create_task(run_step(step, dispatcher.tool, self.pipeline))
+        call = asyncio.create_task(run_step(step, dispatcher.checked_tool, self.pipeline))
         try:
             await asyncio.wait([call])
         except asyncio.CancelledError:

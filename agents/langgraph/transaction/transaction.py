@@ -157,11 +157,13 @@ class TransactionThreads:
     Attributes:
         first_id: The id of the first, by which the saga can be chosen for a revocation; empty without one.
         observers: One for each thread that has a checkpointer.
+        limit_checks: Under a session limit, each of those threads has a check for a call that nothing would undo.
     """
 
     def __init__(self) -> None:
         self.first_id = ""
         self.observers: dict[object, TransactionObserver] = {}
+        self.limit_checks: dict[object, Callable[[WaitingCaller], Awaitable[None]]] = {}
 
     def run_begins_on(self, thread_id: str) -> None:
         """Record the thread of a run, unless an earlier run has had one."""

@@ -415,8 +415,7 @@ def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, p
         with suppress(SagaRolledBack, ToolRefused):
             graph.invoke({"messages": [text]}, THREAD)
 
-    policy = Policy(limits=Limits(session=Limit(money=Money(amount=100 * purchases, currency="eur"))))
-    graph = sagas.wrap(chain(buy, checkpointer=InMemorySaver()), policy=policy)
+    graph = sagas.wrap(chain(buy, checkpointer=InMemorySaver()), policy=session_of(purchases))
     with ThreadPoolExecutor() as pool:
         slow = pool.submit(say, "slow")
         thinking.wait(60)
@@ -427,6 +426,100 @@ def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, p
         say(later)
 
     assert (desk.made, desk.booked) == (["fast", "slow"], left)
+
+
+def session_of(purchases: int) -> Policy:
+    return Policy(limits=Limits(session=Limit(money=Money(amount=100 * purchases, currency="eur"))))
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("purchase", ["irreversible", "before an email", "after an email"])
+@pytest.mark.parametrize(("purchases", "left"), [(1, ["fast"]), (2, ["fast", "slow"])])
+def test_overlapping_runs_make_nothing_final_beyond_the_limit_of_their_session(
+    sagas: Countermand, durability: Any, purchase: str, purchases: int, left: list[str]
+) -> None:
+    desk = Desk(price=one_euro, alternatives=[])
+    thinking, fast_has_bought, slow_ended = threading.Event(), threading.Event(), threading.Event()
+
+    @irreversible(approval="never", price=one_euro, alternatives=[])
+    def wire(what: str) -> None:
+        desk.reserve(what)
+
+    @irreversible(approval="never", price="free", alternatives=[])
+    def email(what: str) -> None:
+        pass
+
+    tools = {"irreversible": [wire], "before an email": [desk.book, email], "after an email": [email, desk.book]}
+
+    def buy(state: MessagesState) -> None:
+        if (what := state["messages"][-1].text) == "slow":
+            thinking.set()
+            fast_has_bought.wait(60)
+        for each in tools[purchase]:
+            each(what)
+        if what == "fast":
+            fast_has_bought.set()
+            slow_ended.wait(60)
+
+    def say_slowly() -> None:
+        with suppress(SagaRolledBack, ToolRefused):
+            graph.invoke({"messages": ["slow"]}, THREAD, durability=durability)
+        slow_ended.set()
+
+    graph = sagas.wrap(chain(buy, checkpointer=InMemorySaver()), policy=session_of(purchases))
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(say_slowly)
+        thinking.wait(60)
+        graph.invoke({"messages": ["fast"]}, THREAD, durability=durability)
+    slow.result()
+
+    assert desk.booked == left
+
+
+class FlakyMarkers(InMemorySaver):
+    """Fails when a run first shows its spending to the thread's other runs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.faults = [ConnectionResetError()]
+
+    def put(self, config: Any, *rest: Any, **options: Any) -> Any:
+        if config["configurable"]["checkpoint_ns"].endswith("spenders") and self.faults:
+            raise self.faults.pop()
+        return super().put(config, *rest, **options)
+
+
+def test_a_failed_check_of_the_session_limit_leaves_no_call_in_doubt(sagas: Countermand) -> None:
+    wired: list[str] = []
+    saver = FlakyMarkers()
+
+    @irreversible(approval="never", price=one_euro, alternatives=[])
+    def wire(what: str) -> None:
+        wired.append(what)
+
+    sagas.wrap(chain(lambda _: wire("rent"), checkpointer=saver), policy=session_of(1)).invoke(GO, THREAD)
+
+    assert (saver.faults, wired) == ([], ["rent"])
+
+
+async def test_a_call_that_blocks_its_checkpointer_makes_no_purchase_final(sagas: Countermand) -> None:
+    wired: list[str] = []
+
+    @irreversible(approval="never", price=one_euro, alternatives=[])
+    def wire(what: str) -> None:
+        wired.append(what)
+
+    async def blocking(_state: MessagesState) -> None:
+        wire("blocking")
+
+    async def in_thread(_state: MessagesState) -> None:
+        await asyncio.to_thread(wire, "in a thread")
+
+    with pytest.raises((ToolRefused, SagaRolledBack), match="to_thread"):
+        await sagas.wrap(chain(blocking, checkpointer=InMemorySaver()), policy=session_of(1)).ainvoke(GO, THREAD)
+    await sagas.wrap(chain(in_thread, checkpointer=InMemorySaver()), policy=session_of(1)).ainvoke(GO, THREAD)
+
+    assert wired == ["in a thread"]
 
 
 @pytest.mark.parametrize(
