@@ -28,6 +28,11 @@ from tests.support.temporal.workflow_run import WorkflowRun, job_of
 
 T = TypeVar("T")
 
+_WORKER_SHUTDOWN = ActivityResolution(
+    failed={"failure": {"message": "Worker is shutting down", "application_failure_info": {"type": "WorkerShutdown"}}}
+)
+"""Temporal's Core reports this failure, which is retried, for an attempt that its own shutdown has cancelled."""
+
 _CLOSED_IN_CACHE = 16
 """How many closed workflows a worker keeps in memory, since they are often queried soon after their end."""
 
@@ -56,6 +61,7 @@ class Core:
         self._completions: dict[str, asyncio.Future[WorkflowActivationCompletion]] = {}
         # An attempt that its worker leaves to a client has no result.
         self._attempts: dict[bytes, asyncio.Future[ActivityResolution | None]] = {}
+        self._stopped_by_shutdown: set[bytes] = set()
         self._running: set[bytes] = set()
 
     async def validate(self) -> NamespaceInfo:
@@ -88,6 +94,8 @@ class Core:
         if not completion.result.HasField("will_complete_async"):
             # The two kinds of results have the same other fields.
             result = ActivityResolution.FromString(completion.result.SerializeToString())
+            if result.HasField("cancelled") and completion.task_token in self._stopped_by_shutdown:
+                result = _WORKER_SHUTDOWN
         self._server.call_soon_threadsafe(lambda: self._attempts.pop(completion.task_token).set_result(result))
 
     def record_activity_heartbeat(self, _heartbeat: object) -> None:
@@ -133,6 +141,7 @@ class Core:
         self._queues.remove(self)
         if self._attempts:
             await asyncio.wait(self._attempts.values(), timeout=self.config.graceful_shutdown_period_millis / 1000)
+        self._stopped_by_shutdown = set(self._attempts)
         for token in self._attempts:
             self.cancel_attempt(token, "is_worker_shutdown")
         if self._attempts:
