@@ -267,6 +267,9 @@ class PolledActivity(ScheduledActivity):
                 return CANCELLED
             if not found.done():
                 return timed_out(TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START)
+            if found.result() not in self._queues.workers_of(queue):
+                # It has begun to stop since it was found, and would never poll the task.
+                return await self.attempt(number)
             return await self._attempt_at(found.result(), number, cancelled)
         finally:
             found.cancel()
