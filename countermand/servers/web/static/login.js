@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 export async function followLink() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (!token) return;
-  history.replaceState(null, "", location.pathname);
+  history.replaceState(null, "", location.pathname + location.search);
   // Elsewhere, a stranger's link could sign a customer in to the stranger's account.
   if (["127.0.0.1", "localhost"].includes(location.hostname))
     await login(token).catch((error) => notice(error.message));

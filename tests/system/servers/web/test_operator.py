@@ -276,6 +276,7 @@ async def test_the_downloaded_audit_log_verifies(desk: Desk, tmp_path: Path) -> 
     saga_id = await desk.house.fail_an_order(desk.sagas)
     # A download has the cookie, and none of the context's headers.
     await desk.page.goto(f"/sagas?text={desk.house.number}#token={TOKEN}")
+    await expect(desk.page.get_by_role("searchbox")).to_have_value(str(desk.house.number))
     await expect(desk.page.locator(".orders .badge")).to_have_text("Rolled back")
 
     async with desk.page.expect_download() as started:
