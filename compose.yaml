@@ -143,7 +143,7 @@ services:
       context: .
       dockerfile: deploy/Dockerfile
       additional_contexts: {application: "${APPLICATION}"}
-      args: {PYTHON: "${PYTHON_VERSION:-3.11}"}
+      args: {PYTHON: "${PYTHON_VERSION:-3.14}"}
     command: [admin, setup]
     depends_on:
       temporal-namespace: {condition: service_completed_successfully}

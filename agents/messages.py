@@ -12,7 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from langchain_core.messages import (
     AIMessage,
@@ -27,8 +27,6 @@ from pydantic_core import to_json
 
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import FrozenModel, JsonObject
-
-MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 MAX_CONVERSATION_BYTES = 600_000
 """How many bytes of a conversation's newest turns its transcript keeps."""
@@ -75,7 +73,7 @@ _NOTICE = "countermand_notice"
 """The key in a message's ``additional_kwargs``; providers don't receive it."""
 
 
-def as_notice(message: MessageT, notice: NoticeKind) -> MessageT:
+def as_notice[MessageT: BaseMessage](message: MessageT, notice: NoticeKind) -> MessageT:
     """Mark a message as written by Countermand."""
     return message.model_copy(update={"additional_kwargs": {**message.additional_kwargs, _NOTICE: notice.value}})
 

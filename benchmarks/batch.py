@@ -22,6 +22,7 @@ from datetime import timedelta
 from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
+from typing import override
 
 from keys import create_keys
 from langchain_core.callbacks import AsyncCallbackHandler
@@ -31,7 +32,6 @@ from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
 from temporalio.worker import Worker
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
-from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches

@@ -17,6 +17,7 @@ from contextlib import AsyncExitStack
 from datetime import timedelta
 from pathlib import Path
 from statistics import median
+from typing import override
 
 from billing import Meter
 from delaying_proxy import DelayingProxy
@@ -26,7 +27,6 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.tools import tool
 from sqlalchemy import create_engine, text
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand import Countermand, Settings, compensable
 from countermand.application.conversation import Conversation

@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, override
 from urllib.parse import quote
 
 import httpx
@@ -22,7 +22,6 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from pydantic import TypeAdapter
-from typing_extensions import override
 
 from countermand import (
     Call,
@@ -229,7 +228,7 @@ async def ending_of(agent: Any, sagas: Countermand | None, name: str, *, resumes
     except TemporalUnreachable as error:
         print(f"{name}: {error}", file=sys.stderr)
         return "raised"
-    except (httpx.HTTPError, Overloaded):
+    except httpx.HTTPError, Overloaded:
         return "raised"
     return "committed"
 

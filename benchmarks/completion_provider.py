@@ -14,10 +14,8 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import NamedTuple, Self, cast
+from typing import NamedTuple, Self, cast, override
 from urllib.parse import unquote
-
-from typing_extensions import override
 
 WRITES = 3
 PARTS = ("seat", "meal")

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, override
 
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
@@ -25,7 +25,6 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph import SETTLE, application, new_thread
 from pydantic import Field
-from typing_extensions import override
 
 from countermand import SagaRolledBack, compensable
 from countermand.testing import OfflineModel

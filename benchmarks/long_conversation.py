@@ -17,14 +17,13 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, override
 
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph import SETTLE, new_thread
 from own_graph_app import book, undo_booking
-from typing_extensions import override
 
 from countermand import Countermand, Settings, compensable
 from countermand.application.conversation import Conversation

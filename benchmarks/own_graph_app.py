@@ -57,7 +57,7 @@ async def cancel(result: dict[str, Any]) -> None:
     BOOKINGS[f"cancelled {result['booking_id']}"] += 1
 
 
-async def undo_booking(call: "Call") -> None:
+async def undo_booking(call: Call) -> None:
     await cancel(call.result)
 
 

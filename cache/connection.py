@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import Any, Literal, Self, cast
 from urllib.parse import SplitResult, unquote, urlsplit, urlunsplit
 
 from pydantic import Field
@@ -31,8 +31,6 @@ from redis.exceptions import RedisClusterException, RedisError, ResponseError
 from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.storage.envelope import Cipher
-
-ResultT = TypeVar("ResultT")
 
 log = masking_logger(__name__)
 
@@ -144,7 +142,7 @@ class RedisConnection:
         with suppress(*REDIS_ERRORS):
             await self._client.close()
 
-    async def run(self, command: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def run[ResultT](self, command: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Await one command within the budget.
 
         Raises:
@@ -156,7 +154,7 @@ class RedisConnection:
             self._require_closed_circuit()
             return await self._timed(command, self._options.budget)
 
-    async def run_blocking(self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
+    async def run_blocking[ResultT](self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
         """Await one command that Redis may block for ``seconds``.
 
         It does not count against ``connections``: a few waiting readers would otherwise hold up all other commands.
@@ -184,7 +182,7 @@ class RedisConnection:
             self._start_probe()
         raise RedisUnavailable("Redis is skipped until a probe succeeds", circuit_open=True)
 
-    async def _timed(self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
+    async def _timed[ResultT](self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
         """Await a command for at most ``seconds``, and count its success or failure for the circuit breaker."""
         limit = asyncio.timeout(seconds)
         try:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, Literal, Self, TypeVar
+from typing import Literal, Self
 
 from cachetools import LRUCache
 from pydantic import ValidationError
@@ -33,7 +33,6 @@ from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, Un
 FACTS_TTL = 60.0
 """Seconds that facts are cached, read or not: the longest that an update made while Redis was down can go unseen."""
 
-ValueT = TypeVar("ValueT", bound=VersionedValue)
 
 CounterName = Literal[
     "hits_near", "hits_redis", "misses_absent", "misses_version", "misses_digest", "misses_unavailable",
@@ -192,7 +191,7 @@ class ContextCache:
 
 
 @dataclass(frozen=True)
-class VersionedStore(Generic[ValueT]):
+class VersionedStore[ValueT: VersionedValue]:
     """Values of one kind and one tenant. A Redis failure is a counted miss, never an exception.
 
     Args:
@@ -260,7 +259,7 @@ class VersionedStore(Generic[ValueT]):
 
         try:
             return self._decode(session, reply)
-        except (UndecodableValue, ValidationError):
+        except UndecodableValue, ValidationError:
             self.counts["poisoned"] += 1
             # If the invalid value claims a high version, it would keep every valid value from being written.
             with suppress(RedisUnavailable):

@@ -1,6 +1,7 @@
 """Encodes a value as its difference from a similar one, as ``zstd --patch-from`` does."""
 
-import zstandard
+from compression import zstd
+from compression.zstd import CompressionParameter
 
 from countermand.saga.storage.envelope import UndecodableValue
 
@@ -11,24 +12,22 @@ _MAX_HASH_LOG = 24
 def encode_delta(value: bytes, base: bytes) -> bytes:
     """Return a delta from which ``apply_delta`` rebuilds ``value``. It is small if ``base`` contains most of that."""
     # The window has to reach from the end of the value back to the start of the base.
-    window_log = max((len(base) + len(value)).bit_length(), zstandard.WINDOWLOG_MIN)
-    # With the level's own table, only the last megabyte or two of a base would be indexed.
-    hash_log = min(max(window_log - 3, zstandard.HASHLOG_MIN), _MAX_HASH_LOG)
-    parameters = zstandard.ZstdCompressionParameters.from_level(
-        _LEVEL, window_log=window_log, hash_log=hash_log, write_checksum=True
-    )
-    return zstandard.ZstdCompressor(dict_data=_as_dictionary(base), compression_params=parameters).compress(value)
+    window_log = max((len(base) + len(value)).bit_length(), CompressionParameter.window_log.bounds()[0])
+    options: dict[int, int] = {
+        CompressionParameter.compression_level: _LEVEL,
+        CompressionParameter.window_log: window_log,
+        # With the level's own table, only the last megabyte or two of a base would be indexed.
+        CompressionParameter.hash_log: min(window_log - 3, _MAX_HASH_LOG),
+        CompressionParameter.checksum_flag: True,
+    }
+    return zstd.compress(value, options=options, zstd_dict=zstd.ZstdDict(base, is_raw=True).as_prefix)
 
 
 def apply_delta(delta: bytes, base: bytes) -> bytes:
     """Rebuild a value. Raises ``UndecodableValue`` if the delta was made from another base."""
     try:
-        return zstandard.ZstdDecompressor(dict_data=_as_dictionary(base)).decompress(delta)
-    except zstandard.ZstdError as error:
+        return zstd.decompress(delta, zstd_dict=zstd.ZstdDict(base, is_raw=True).as_prefix)
+    except zstd.ZstdError as error:
         raise UndecodableValue(
             f"a stored checkpoint does not match the newer one that it depends on: {error}"
         ) from error
-
-
-def _as_dictionary(base: bytes) -> zstandard.ZstdCompressionDict:
-    return zstandard.ZstdCompressionDict(base, dict_type=zstandard.DICT_TYPE_RAWCONTENT)

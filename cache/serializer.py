@@ -8,12 +8,11 @@ schema declares them. This serializer is strict, and also rebuilds the data clas
 import dataclasses
 import sys
 from enum import Enum
-from typing import Any
+from typing import Any, override
 
 import ormsgpack
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
-from typing_extensions import override
 
 from countermand.saga.storage.envelope import UndecodableValue
 

@@ -147,7 +147,7 @@ class SessionFeed:
         try:
             plain = self._envelope.open(sealed, self._location(session))
             payload = _FeedPayload.model_validate_json(plain)
-        except (UndecodableValue, ValidationError):
+        except UndecodableValue, ValidationError:
             return None
         return FeedEvent(id=id_, kind=payload.kind, data=payload.data)
 

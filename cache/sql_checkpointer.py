@@ -24,7 +24,7 @@ from copy import copy
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, override
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -57,7 +57,6 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, mapped_column
-from typing_extensions import override
 
 from countermand.cache.deltas import apply_delta, encode_delta
 from countermand.cache.serializer import SafeCheckpointSerializer
@@ -173,7 +172,7 @@ class SerializedRow(NamedTuple):
         """The location that the encrypted body is bound to."""
         return _location_of(self.table, self.key, self.base)
 
-    def as_delta_of(self, newer: "SerializedRow") -> "SerializedRow":
+    def as_delta_of(self, newer: SerializedRow) -> SerializedRow:
         """This checkpoint in a form that needs a newer one, which must then be neither changed nor deleted."""
         return self._replace(plain=encode_delta(self.plain, newer.plain), base=newer.checkpoint_id)
 

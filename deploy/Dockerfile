@@ -1,6 +1,6 @@
 # Countermand with your application:
 # docker build -f deploy/Dockerfile --build-context application=YOUR_FOLDER -t YOUR_IMAGE .
-ARG PYTHON=3.11
+ARG PYTHON=3.14
 
 FROM python:${PYTHON}-slim AS dependencies
 ENV PATH=/opt/countermand/bin:$PATH \

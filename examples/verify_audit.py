@@ -40,7 +40,7 @@ def signature_holds(statement: Json, leaf: int, keys: dict[str, Json]) -> bool:
     try:
         public = Ed25519PublicKey.from_public_bytes(base64.b64decode(key["public"]))
         public.verify(base64.b64decode(statement["signature"]), signed)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

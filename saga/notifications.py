@@ -9,14 +9,13 @@ import asyncio
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Literal, cast
+from typing import Literal, cast, override
 
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
-from typing_extensions import override
 
 from countermand._imports import needs_extra
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, SEND, RetryActivityInput

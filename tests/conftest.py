@@ -16,13 +16,12 @@ from countermand.agents.models.allowed_files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import TEST_FOLDER
-from tests.support import ast_parse, overhead
+from tests.support import overhead
 from tests.support.own_graphs import PRODUCTION, REAL_TEMPORAL
 from tests.support.toolset import SHARED
 
 pytest_plugins = ["tests.support.providers.fixtures", "tests.support.audit.trails", "tests.support.sagas.fixtures"]
 
-ast_parse.make_safe_in_threads()
 overhead.reduce()
 
 CI_EXAMPLES, FULL_EXAMPLES = 60, 5_000

@@ -3,18 +3,15 @@
 from collections.abc import Mapping
 from copy import copy
 from functools import lru_cache
-from typing import Any, Generic, NoReturn, Self, cast
+from typing import Any, NoReturn, Self, cast
 
 from pydantic import BaseModel, RootModel
-from typing_extensions import TypeVar
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, StepContext
 
-ResultT = TypeVar("ResultT", default=Any)
 
-
-class Call(Generic[ResultT]):
+class Call[ResultT = Any]:
     """A call of a tool, as its undo, its probe and the other functions of its declaration see it.
 
     These functions may run in another process, long after the call. So this has only what the saga has recorded.

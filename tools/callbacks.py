@@ -1,14 +1,13 @@
 """Calls a user's function, which may be sync or async."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, get_type_hints
+from typing import get_type_hints
 
 from countermand.saga.client.caller_threads import in_thread_of_call
-
-T = TypeVar("T")
 
 Function = Callable[..., object]
 
@@ -26,12 +25,17 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
     return returned
 
 
-def call_for_future(function: Callable[[], T]) -> T:
+def call_for_future[T](function: Callable[[], T]) -> T:
     """Call a function whose outcome goes into an asyncio future, which would hang on a ``StopIteration``."""
     try:
         return function()
     except StopIteration as error:
         raise RuntimeError("it raised StopIteration, as next() does without a match") from error
+
+
+def signature_of(function: Function) -> inspect.Signature:
+    """A function's signature, even if its annotations have names that only type checkers import."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def hints_of(function: Function) -> dict[str, object]:

@@ -5,9 +5,7 @@ function, a LangChain tool or an MCP tool, and returns the same kind of object f
 """
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, overload
-
-from typing_extensions import Unpack
+from typing import TYPE_CHECKING, Unpack, overload
 
 from countermand.saga.model.types import EffectKind
 from countermand.tools.callbacks import Function

@@ -4,16 +4,15 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictInt, TypeAdapter, ValidationError
-from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import ListedEffect, MoneyMove, ProbeBy
 from countermand.tools.call import Call
-from countermand.tools.callbacks import Function
+from countermand.tools.callbacks import Function, signature_of
 
 
 def _takes_call(function: Function) -> Function:
@@ -25,8 +24,8 @@ def _takes_call(function: Function) -> Function:
     if is_generator or inspect.isclass(function):
         raise ValueError("pass a function that returns its result")
     try:
-        (parameter,) = inspect.signature(function).bind(None).arguments
-    except (TypeError, ValueError):
+        (parameter,) = signature_of(function).bind(None).arguments
+    except TypeError, ValueError:
         parameter = None
     if parameter not in {"call", "_call", "_"}:
         raise ValueError("pass a function with the one parameter 'call', as in lambda call: cancel(call.result)")
@@ -35,7 +34,7 @@ def _takes_call(function: Function) -> Function:
 
 def _takes_nothing(function: Function) -> Function:
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         raise ValueError("pass an async function without parameters") from None
     return function

@@ -90,12 +90,12 @@ class ToolRegistry:
             elif is_module_level(tool) or (at_startup and tool.name not in self._discovered):
                 self._accept(declared)
 
-    def merge(self, other: "ToolRegistry") -> None:
+    def merge(self, other: ToolRegistry) -> None:
         """Take over what another object of the same application has discovered."""
-        for declared in other._discovered.copy().values():  # noqa: SLF001 - of the same class
+        for declared in other._discovered.copy().values():
             self._accept(declared)
-        self._ever_discovered.update(other._ever_discovered)  # noqa: SLF001
-        self._ambiguous |= other._ambiguous  # noqa: SLF001
+        self._ever_discovered.update(other._ever_discovered)
+        self._ambiguous |= other._ambiguous
 
     def _accept(self, declared: DeclaredTool) -> None:
         tool = declared.declaration

@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-latest
     # The system tier installs Debian's packages, and its sandboxes create namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     timeout-minutes: 40
     steps:
@@ -56,7 +56,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test-compose
 
   install:
@@ -65,7 +65,7 @@ jobs:
     timeout-minutes: 15
     strategy:
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:

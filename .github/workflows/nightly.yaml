@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-latest
     # The system tier installs Debian's packages, and its sandboxes create namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     timeout-minutes: 150
     steps:

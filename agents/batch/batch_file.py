@@ -150,7 +150,7 @@ def _lines_of(sheet: Sheet, wording: Wording) -> list[BatchLine]:
     storable = lru_cache(maxsize=4096)(_storable)
     for row in sheet.rows:
         texts = (cell if isinstance(cell, str) else "" if cell is None else json.dumps(cell) for cell in row.cells)
-        line = reader.line_of(row, (*map(storable, texts, sheet.header),))
+        line = reader.line_of(row, (*map(storable, texts, sheet.header, strict=False),))
         if (first := lines.setdefault(line.id, line)) is not line:
             same = f"the same id, {line.shown_id[:80]!r}, in {wording.templates.id or 'the column id'}"
             advice = "remove one, or make the id of several columns, as in --id '{order}-{line}'"

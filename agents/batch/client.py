@@ -368,5 +368,5 @@ async def _watch_workflow(
             await asyncio.wait_for(handle.result(), _PROGRESS_EVERY)
         except RPCError:
             await asyncio.sleep(_PROGRESS_EVERY)
-        except (TimeoutError, WorkflowFailureError):
+        except TimeoutError, WorkflowFailureError:
             continue

@@ -67,7 +67,7 @@ def failed_tool(report: SagaReport) -> str:
 
 
 async def current_report(
-    client: Client, saga_id: str, outcome: TurnOutcome, result: "LineResult | TurnResult | None"
+    client: Client, saga_id: str, outcome: TurnOutcome, result: LineResult | TurnResult | None
 ) -> SagaReport:
     """The report of an attempt whose current outcome is known: from its result, unless that is outdated or gone."""
     if result is None or result.ending is not outcome:

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowFailureError
@@ -35,7 +35,6 @@ from countermand.saga.recovery.saga_reader import detail_of
 if TYPE_CHECKING:
     from countermand.agents.chat.turn_io import TurnResult
 
-ResultT = TypeVar("ResultT", bound=StoredModel)
 
 _NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
 """A word with a digit, such as a request's id or a time."""
@@ -55,17 +54,17 @@ class MoneyMoved(FrozenModel):
     taken: Amounts = Field(default_factory=dict[str, int])
     returned: Amounts = Field(default_factory=dict[str, int])
 
-    def plus(self, other: "MoneyMoved") -> Self:
+    def plus(self, other: MoneyMoved) -> Self:
         """The sum of both."""
         taken = Counter(self.taken) + Counter(other.taken)
         return type(self)(taken=taken, returned=Counter(self.returned) + Counter(other.returned))
 
-    def at_least(self, other: "MoneyMoved") -> Self:
+    def at_least(self, other: MoneyMoved) -> Self:
         """The larger of both amounts in each currency."""
         taken = Counter(self.taken) | Counter(other.taken)
         return type(self)(taken=taken, returned=Counter(self.returned) | Counter(other.returned))
 
-    def since(self, earlier: "MoneyMoved") -> Self:
+    def since(self, earlier: MoneyMoved) -> Self:
         """What has been added to an earlier sum."""
         taken = Counter(self.taken) - Counter(earlier.taken)
         return type(self)(taken=taken, returned=Counter(self.returned) - Counter(earlier.returned))
@@ -94,7 +93,7 @@ class LineResult(StoredModel):
         return ending_of(self.saga.state, self.open_until, no_effect=self.no_effect, undeclared=self.undeclared)
 
 
-def line_outcome_of(result: "LineResult | TurnResult | None", tools: Toolset) -> LineOutcome:
+def line_outcome_of(result: LineResult | TurnResult | None, tools: Toolset) -> LineOutcome:
     """How an attempt ended, from its saga's result. Without one, its workflow was terminated, and awaits a recovery."""
     if result is None:
         return LineOutcome(TurnOutcome.NEEDS_ATTENTION)
@@ -117,7 +116,7 @@ def recorded_outcome(record: ClosedSaga) -> TurnOutcome:
     return turn_outcome_of(record.state, no_effect=not any(step.in_effect for step in record.steps))
 
 
-async def read_result(client: Client, saga_id: str, result_type: type[ResultT]) -> ResultT | None:
+async def read_result[ResultT: StoredModel](client: Client, saga_id: str, result_type: type[ResultT]) -> ResultT | None:
     """Wait for the result of a line's saga; None if it was terminated, or if Temporal no longer has it."""
     try:
         return await if_found(client.get_workflow_handle(saga_id, result_type=result_type).result())

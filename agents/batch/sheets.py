@@ -71,7 +71,7 @@ def _decode(content: bytes, encoding: str) -> str:
         advice = 'save it as XLSX or "CSV UTF-8", or name its encoding, as in --encoding cp1252 for Western Europe'
         number = len(error.object[: error.end].splitlines())
         raise BatchInvalid(f"the file's encoding is not {error.encoding}: {advice}", number) from None
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise BatchInvalid(f"{encoding!r} is not an encoding of files: use a name such as cp1252") from None
 
 
@@ -134,7 +134,9 @@ def _read_jsonl(text: str, needed: set[str]) -> Sheet:
             if not line.lstrip().startswith("{"):
                 raise json.JSONDecodeError("Expecting '{'", line, 0)
             record: dict[str, JsonValue] = _JSON.decode(line)
-        except (ValueError, RecursionError) as error:
+        except RecursionError:
+            raise BatchInvalid("the line is no JSON object (it is nested too deeply): flatten it", number) from None
+        except ValueError as error:
             reason = f"{error.msg}, at character {error.pos + 1}" if isinstance(error, json.JSONDecodeError) else error
             advice = "write one on each line; jq -c '.[]' converts an array"
             raise BatchInvalid(f"the line is no JSON object ({reason}): {advice}", number) from None

@@ -44,7 +44,7 @@ _SHORTEST_STREAK = 5
 class EndedAttempt(NamedTuple):
     """An attempt at a line that has ended."""
 
-    item: "BatchItem"
+    item: BatchItem
     attempt: int
     state: TurnOutcome
 
@@ -204,7 +204,7 @@ class FailureStreak(FrozenModel):
     reason: str = ""
     lines: int = 0
 
-    def after(self, reason: str) -> "FailureStreak":
+    def after(self, reason: str) -> FailureStreak:
         """The streak after one more line. An empty ``reason`` means that the line has not failed."""
         if not reason:
             return FailureStreak()
@@ -255,7 +255,7 @@ class BatchSettings(FrozenModel):
     columns: tuple[str, ...] = Field(default=(), exclude_if=not_)
     title: str = Field(default="", exclude_if=not_)
 
-    def following(self, earlier: "BatchSettings") -> Self:
+    def following(self, earlier: BatchSettings) -> Self:
         """These settings for a batch that has had others, whose lines it may still have."""
         return self.model_copy(update={"wordings": distinct((*earlier.wordings, *self.wordings))})
 
@@ -436,7 +436,7 @@ class BatchState(FrozenModel):
         others = {owner: generation for owner, generation in self.former_owners.items() if owner != user}
         return self.model_copy(update={"former_owners": others})
 
-    def resumed(self, settings: BatchSettings, task_queue: str) -> "BatchState":
+    def resumed(self, settings: BatchSettings, task_queue: str) -> BatchState:
         """The state at the beginning of the next generation."""
         owners = self.former_owners | {self.settings.principal.stored.user or "": self.generation}
         owners.pop(settings.principal.stored.user or "", None)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial, wraps
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 from sqlalchemy import ColumnElement, Connection, Row, insert, select, true, union, update
 from temporalio.client import Client
@@ -23,9 +23,6 @@ from countermand.saga.records.encryption import seal_all, unseal_all
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.timestamps import microseconds
 from countermand.saga.storage.envelope import StorageLocation
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 ALL = true()
 MAY_BE_OUTDATED = JobItemRow.may_be_outdated == true()
@@ -50,7 +47,7 @@ class _WriteConflict(Exception):
     """A write was refused, because what its caller has read is out of date."""
 
 
-def retried_on_conflict(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def retried_on_conflict[**P, T](function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Repeat a function that reads and saves a batch, until no other writer has come in between."""
 
     @wraps(function)
@@ -194,7 +191,7 @@ class StoredBatch:
     async def _item_rows(self, changes: Sequence[ItemChange]) -> list[jobs.Columns]:
         items = {self._location_of(item.position): item for _, item in changes}
         bodies = await seal_all(self.client, items)
-        return [*map(self._item_row, items.values(), bodies)]
+        return [*map(self._item_row, items.values(), bodies, strict=True)]
 
     def _item_row(self, item: BatchItem, body: bytes) -> jobs.Columns:
         return {

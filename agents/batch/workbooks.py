@@ -89,7 +89,7 @@ def _rows(formulas: Any, values: Any) -> Iterator[WorkbookRow]:  # noqa: ANN401 
                 doubt = "this row is hidden, or filtered out: show it if it is meant to run, or else delete it"
             elif any(map(_SUM_OF_ROWS.match, written)):
                 doubt = "this row adds up other rows, so it may be no request: remove it, or paste its values"
-            yield WorkbookRow([*map(_text_of, row, results)], doubt)
+            yield WorkbookRow([*map(_text_of, row, results, strict=False)], doubt)
 
 
 def _hidden_rows(sheet: Any) -> set[int]:  # noqa: ANN401 - as above

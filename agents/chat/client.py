@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Self, TypeAlias
+from typing import Self
 
 from pydantic import ValidationError
 from temporalio.api.history.v1 import HistoryEvent
@@ -95,7 +95,7 @@ _REASON = "its message was edited or answered again"
 _MAX_ARGS = 200
 """How many characters of a call's arguments the list of an edit's effects shows."""
 
-_Updates: TypeAlias = asyncio.Queue[SagaReport | str | asyncio.Task[object]]
+type _Updates = asyncio.Queue[SagaReport | str | asyncio.Task[object]]
 """What a turn's readers have found, and each of their tasks once it has ended."""
 
 

@@ -34,7 +34,7 @@ class BatchLineWait(FrozenModel):
     quota_error: str = Field(default="", exclude_if=not_, description="If the model's quota seems to be used up.")
 
 
-def wait_of(saga: "SagaExecutor", approvals: Sequence[ApprovalRequest]) -> BatchLineWait | None:
+def wait_of(saga: SagaExecutor, approvals: Sequence[ApprovalRequest]) -> BatchLineWait | None:
     """The first approval or pending step that a saga waits for; None if there is none."""
     if saga.stopping:
         return None

@@ -4,15 +4,14 @@ LangGraph does not validate a dataclass or a ``TypedDict``. Unless a line's valu
 the CSV cell ``false`` would reach a ``bool`` field as a text, which is true.
 """
 
+from annotationlib import Format, get_annotations
 from collections.abc import Mapping
 from dataclasses import is_dataclass
 from functools import lru_cache
-from inspect import get_annotations
-from typing import Any, NotRequired, Required, get_args, get_origin, get_type_hints
+from typing import Any, NotRequired, ReadOnly, Required, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, create_model
 from pydantic.dataclasses import is_pydantic_dataclass
-from typing_extensions import ReadOnly
 
 from countermand.agents.middleware.turn_context import TurnContext
 from countermand.saga.model.types import ANONYMOUS, Principal
@@ -48,8 +47,9 @@ def settable_fields(schema: type | None) -> tuple[str, ...]:
 
 
 def _field_names(schema: type) -> list[str]:
-    # The annotations are not evaluated, because a type may be imported only for type checkers.
-    return [name for base in schema.__mro__ if base is not BaseModel for name in get_annotations(base)]
+    # A type may be imported only for type checkers.
+    bases = (base for base in schema.__mro__ if base is not BaseModel)
+    return [name for base in bases for name in get_annotations(base, format=Format.FORWARDREF)]
 
 
 def with_line_values(schema: type | None, filled: dict[str, object] | None, values: Mapping[str, object]) -> object:

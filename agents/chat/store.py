@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
@@ -38,8 +38,6 @@ from countermand.saga.storage.envelope import UndecodableValue
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
 
-T = TypeVar("T")
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 STEP = "step"
 TEXT = "text"
@@ -172,7 +170,7 @@ class ConversationStore(Interceptor):
         at: RunnableConfig = {"configurable": {"thread_id": thread, "checkpoint_ns": namespace}}
         await _despite_failover(lambda: self.checkpointer.put(at, checkpoint, {}, checkpoint["channel_versions"]))
 
-    async def _get(self, thread: str, namespace: str, kind: type[ModelT]) -> ModelT | None:
+    async def _get[ModelT: BaseModel](self, thread: str, namespace: str, kind: type[ModelT]) -> ModelT | None:
         stored = await _despite_failover(lambda: self._load({"thread_id": thread, "checkpoint_ns": namespace}))
         return kind.model_validate_json(stored) if stored else None
 
@@ -211,7 +209,7 @@ def conversations_of(client: Client) -> ConversationStore:
     raise CountermandError("this client can't read conversations: connect it with CountermandPlugin(checkpointer=...)")
 
 
-async def _despite_failover(request: Callable[[], T]) -> T:
+async def _despite_failover[T](request: Callable[[], T]) -> T:
     """Make an idempotent request in a thread, and retry it during a short outage. Temporal retries no client's."""
     for pause in Backoff(0.1, 2).seconds(total=_FAILOVER_SECONDS):
         with suppress(AuditError):
@@ -231,17 +229,17 @@ def _as_checkpoint(checkpoint_id: str, value: bytes) -> Checkpoint:
     return checkpoint
 
 
-def sessions_of(owner: Principal, threads: "SqlCheckpointer") -> set[str]:
+def sessions_of(owner: Principal, threads: SqlCheckpointer) -> set[str]:
     """Return the ids of the stored conversations that a user has begun. This call blocks."""
     return threads.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
 
 
-def newest_sessions_of(tenant: str, threads: "SqlCheckpointer", limit: int) -> Sequence[str]:
+def newest_sessions_of(tenant: str, threads: SqlCheckpointer, limit: int) -> Sequence[str]:
     """Return the ids of a tenant's stored conversations, the one that has begun last first. This call blocks."""
     return threads.newest_threads_with(_OWNER_NAMESPACE, f"{stored_name(tenant)}/", limit)
 
 
-def messages_of(sender: Principal, threads: "SqlCheckpointer") -> set[str]:
+def messages_of(sender: Principal, threads: SqlCheckpointer) -> set[str]:
     """Return the threads of the stored messages that a user has sent. This call blocks."""
     return threads.threads_with(_MESSAGE_NAMESPACE, _owner_id(sender))
 

@@ -177,7 +177,7 @@ def text_interrupt_for(approval: ApprovalRequest) -> Interrupt:
     return Interrupt(" ".join(sentences), ApprovalRequestRef.about(approval).interrupt_id)
 
 
-def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
+def addressed(command: Command[Any], pending: Sequence[Interrupt]) -> Command[Any]:
     """Turn ``Command(resume=answer)`` into ``Command(resume={interrupt.id: answer})``.
 
     Without the id, LangGraph would give the answer to whichever ``interrupt()`` comes next.
@@ -198,7 +198,7 @@ def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command
     return replace(command, resume={pending[0].id: command.resume})
 
 
-def decisions_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> dict[str, ReviewDecision | EditDecision]:
+def decisions_in(command: Command[Any], pending: Sequence[Interrupt]) -> dict[str, ReviewDecision | EditDecision]:
     """The decisions that a command has about the approvals among the ``pending`` interrupts, by their ids.
 
     Raises:

@@ -1,14 +1,13 @@
 """Countermand's own tools for any graph: to commit or abort its saga, and to run code in a sandbox."""
 
 from datetime import datetime
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, NotRequired, override
 
 from langchain.agents.middleware.types import AgentMiddleware, AgentState, OmitFromInput
 from langchain_core.messages import AIMessage, BaseMessage, RemoveMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.runtime import Runtime
-from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.internals import AnyGraph

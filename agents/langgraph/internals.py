@@ -18,7 +18,7 @@ from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import version
 from itertools import count
-from typing import Any, TypeAlias, TypeGuard, TypeVar, cast
+from typing import Any, TypeGuard, cast
 from uuid import UUID
 
 from langchain_core.messages import ToolMessage
@@ -42,8 +42,7 @@ from countermand.agents.langgraph.task_positions import HANDLER, ChildKind
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import bound
 
-AnyGraph: TypeAlias = Pregel[Any, Any, Any, Any]
-T = TypeVar("T")
+type AnyGraph = Pregel[Any, Any, Any, Any]
 
 STRUCTURED_RESPONSE = "structured_response"
 """The field of an agent's state with its answer in the ``response_format``."""
@@ -159,7 +158,7 @@ def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
     return any(isinstance(error, kind) or str(error).startswith(f"{kind.__name__}(") for error in errors)
 
 
-def with_first_write(command: "Command[Any]", graph: AnyGraph, channel: str, value: object) -> "Command[Any]":
+def with_first_write(command: Command[Any], graph: AnyGraph, channel: str, value: object) -> Command[Any]:
     """Return a command that writes a value to a channel, and then applies the update that it had."""
     writes = command._update_as_tuples()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     if isinstance(graph.channels[channel], LastValue) and channel in dict(writes):
@@ -255,7 +254,7 @@ def is_pause(error: BaseException | None) -> bool:
     return error is not None and _VALIDATES_RESUME_VALUES and bool(errors.is_invalid_resume(error))
 
 
-def names_interrupts(given: object) -> "TypeGuard[Command[Any]]":
+def names_interrupts(given: object) -> TypeGuard[Command[Any]]:
     """Whether a run's input maps interrupt ids to resume values."""
     resume_values = given.resume if isinstance(given, Command) else None
     if not isinstance(resume_values, dict) or not resume_values:
@@ -264,7 +263,7 @@ def names_interrupts(given: object) -> "TypeGuard[Command[Any]]":
     return all(_INTERRUPT_ID.fullmatch(str(key)) for key in resume_values)
 
 
-def without_stale_resume_values(command: "Command[Any]", pending: Iterable[Interrupt]) -> "Command[Any]":
+def without_stale_resume_values(command: Command[Any], pending: Iterable[Interrupt]) -> Command[Any]:
     """Disable a command's resume values for interrupts that are no longer ``pending``.
 
     LangGraph accepts the id of a task's first interrupt for its later ones, so a duplicate value would count twice.
@@ -329,7 +328,7 @@ class ScratchpadCounters:
         self._read = configurable[_READ]
 
     @classmethod
-    def of_running_task(cls) -> "ScratchpadCounters | None":
+    def of_running_task(cls) -> ScratchpadCounters | None:
         """The counters of the task whose code is running. A callback for the task's own start comes too early."""
         config = var_child_runnable_config.get() or {}
         configurable = config.get("configurable", {})
@@ -401,7 +400,7 @@ def configured(graph: AnyGraph, config: RunnableConfig, name: str) -> object:
     return ensure_config(graph.config, config).get("configurable", {}).get(name)
 
 
-def with_runtime(graph: AnyGraph, config: RunnableConfig, context: object, read: Callable[[Runtime[Any]], T]) -> T:
+def with_runtime[T](graph: AnyGraph, config: RunnableConfig, context: object, read: Callable[[Runtime[Any]], T]) -> T:
     """Call a function with the ``Runtime`` that the tasks of a run will have, before that run begins.
 
     Only LangGraph can build that object. So we run a graph of one node, with the run's context and settings.

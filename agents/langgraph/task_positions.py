@@ -58,7 +58,7 @@ class PositionSegment(NamedTuple):
             return ChildTaskId("task", int(self.path.rpartition("[")[2].removesuffix("]")))
         return ChildTaskId("graph", int(self.graph)) if self.graph.isdigit() else None
 
-    def handles(self, other: "PositionSegment") -> bool:
+    def handles(self, other: PositionSegment) -> bool:
         """Whether this task is the error handler of another one.
 
         The handler of ``pay[]`` has the path ``!pay[]``. For a task that a ``Send`` has started, LangGraph tells the

@@ -9,7 +9,6 @@ digest, so that a call with the same hotel and another cart does not silently ge
 ``InjectedToolArg``, such as the passenger for whom code calls the tool, tells two calls apart as ``hotel`` does.
 """
 
-import inspect
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -35,6 +34,7 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.tools.adapters.internals import code_of, parse
 from countermand.tools.adapters.saga_tool import ToolInvocation
+from countermand.tools.callbacks import signature_of
 
 _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 """The fields of an agent's state that differ when LangGraph runs a task again."""
@@ -140,7 +140,7 @@ def injected_by_caller(invocation: ToolInvocation) -> dict[str, str]:
 
 def _annotated_arguments(invocation: ToolInvocation) -> Iterator[tuple[str, object, tuple[object, ...]]]:
     """The name and value of each argument, with its annotations in the function's signature and the tool's schema."""
-    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
+    parameters = signature_of(code_of(invocation.tool.wrapped)).parameters
     schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
     for name, value in invocation.arguments.items():
         in_signature = get_args(parameters[name].annotation) if name in parameters else ()

@@ -14,14 +14,13 @@ from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from types import CoroutineType, FunctionType, NoneType
-from typing import Any, TypeVar, cast
+from typing import Any, cast, override
 
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
 from langgraph.cache.base import BaseCache, FullKey, Namespace
 from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command, GraphOutput
-from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope, task_ids
 from countermand.agents.langgraph.graph_tools import check_reviews, tools_in
@@ -55,8 +54,6 @@ from countermand.saga.model.tool_spec import check_results_are_judged
 from countermand.saga.model.types import JsonObject
 from countermand.tools.adapters.saga_tool import SCOPE, TransactionScope, current_scope
 
-GraphT = TypeVar("GraphT", bound=AnyGraph)
-
 _REPEAT = "countermand_repeat"
 """The name of the node from which a stream has the result of a repeated request."""
 
@@ -85,7 +82,7 @@ class WrapArguments:
     always_raises: bool = False
 
 
-def wrap(graph: GraphT, wrapping: WrapArguments) -> GraphT:
+def wrap[GraphT: AnyGraph](graph: GraphT, wrapping: WrapArguments) -> GraphT:
     """Return a copy of the graph whose runs are sagas. ``Countermand.wrap`` describes the options."""
     # A mock with a ``spec`` passes ``isinstance``.
     kind = cast("type[object]", type(graph))

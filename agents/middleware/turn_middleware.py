@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
-from typing import Any
+from typing import Any, override
 
 from cachetools import LRUCache
 from langchain.agents.middleware import AgentMiddleware, ModelRetryMiddleware
@@ -16,7 +16,6 @@ from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemM
 from langchain_core.runnables import ensure_config
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
 from langgraph.errors import GraphBubbleUp
-from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.tracking.model_calls import MODEL_NAME
@@ -90,7 +89,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             with bound(var_child_runnable_config, named):
                 yield name
-        except (SagaFailed, SagaRolledBack, TemporalUnreachable, GraphBubbleUp):
+        except SagaFailed, SagaRolledBack, TemporalUnreachable, GraphBubbleUp:
             # These are not model failures: they are interrupts, or come from the saga.
             raise
         except Exception as error:

@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from langchain.chat_models import init_chat_model
 from langchain_core.language_models import BaseChatModel
@@ -22,8 +22,6 @@ WINDOW = "COUNTERMAND_MODEL_WINDOW"
 
 _SECONDS = TypeAdapter[float](Annotated[float, Field(gt=0, le=3_600)])
 _TOKENS = TypeAdapter[int | None](Annotated[int | None, Field(ge=1_000)])
-
-T = TypeVar("T")
 
 
 def _with_timeout(timeout: float) -> Mapping[str, Any]:
@@ -71,7 +69,7 @@ def configured_window() -> int | None:
     return _read_variable(WINDOW, _TOKENS, None, "tokens, such as 32768")
 
 
-def _read_variable(name: str, valid: TypeAdapter[T], default: T, unit: str) -> T:
+def _read_variable[T](name: str, valid: TypeAdapter[T], default: T, unit: str) -> T:
     try:
         return valid.validate_python(os.environ.get(name) or default)
     except ValidationError as error:

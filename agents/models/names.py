@@ -34,7 +34,7 @@ _PROVIDERS = {
 }
 
 
-def stub_model(persona: str) -> "BaseChatModel":
+def stub_model(persona: str) -> BaseChatModel:
     """Create the demo's model. Raises ``ModelUnavailable`` without the demo, or for an unknown persona."""
     demo = load_demo()
     if demo is None:

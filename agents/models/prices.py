@@ -115,6 +115,6 @@ def _list_cost(model: str, usage: ModelUsage, cache_writes: int) -> ModelCost | 
     )
     try:
         return ModelCost(amount=genai_prices.calc_price(tokens, name, provider_id=provider).total_price, currency="usd")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         # An unlisted model, or counts that contradict each other.
         return None

@@ -23,7 +23,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, override
 
 import yaml
 from langchain_core.callbacks import CallbackManagerForLLMRun
@@ -36,7 +36,6 @@ from langchain_core.runnables import Runnable, ensure_config
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from pydantic import Field, JsonValue, PrivateAttr, TypeAdapter, model_validator
 from temporalio.exceptions import ApplicationError
-from typing_extensions import override
 
 from countermand._files import dotted, reading_file
 from countermand.agents.messages import is_any_notice, split_words
@@ -405,7 +404,7 @@ def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[
     """Return the value that a reference names, or its default if the conversation has no such value."""
     try:
         return _look_up(where, reference, messages)
-    except (ScriptMismatch, json.JSONDecodeError):
+    except ScriptMismatch, json.JSONDecodeError:
         # The result or its field is missing, or the tool has returned plain text.
         if reference["default"] is None:
             raise

@@ -9,8 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-from typing_extensions import override
+from typing import override
 
 WRITE_FAULTS = ["429", "503", "502 after the effect", "no response", "504, and lands late"]
 WRITE_RATE, READ_RATE = 0.1, 0.01

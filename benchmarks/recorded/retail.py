@@ -111,7 +111,7 @@ class Desk:
                     state = error.state
                 messages = state["messages"]
                 case.after_messages.append(self._shop.changes(case.id))
-        except (SagaRolledBack, ConnectionError):
+        except SagaRolledBack, ConnectionError:
             if not case.reached.is_set():
                 raise
         return [message.status == "error" for message in messages if isinstance(message, ToolMessage)]

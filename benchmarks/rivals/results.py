@@ -40,7 +40,7 @@ class Result:
     per_s: float | None
 
     @classmethod
-    def of(cls, script: Path, verdicts: dict[str, Verdicts], speed: Speed | None) -> "Result":
+    def of(cls, script: Path, verdicts: dict[str, Verdicts], speed: Speed | None) -> Result:
         """The result of a contender's script."""
         source = script.read_text("utf-8")
         title = (ast.get_docstring(ast.parse(source)) or script.stem).partition(":")[0]

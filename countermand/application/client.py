@@ -38,7 +38,7 @@ from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.langgraph.transaction.transaction import Transaction
-from countermand.agents.langgraph.wrap import GraphT, WrapArguments, wrap, wrapping_of
+from countermand.agents.langgraph.wrap import WrapArguments, wrap, wrapping_of
 from countermand.agents.notices import NoticeRenderer
 from countermand.application.engine import ApplicationEngine, EngineRegistry, WorkerOptions
 from countermand.application.names import checked_id, default_name, task_queue_of
@@ -160,7 +160,7 @@ class Countermand:
         members = [Toolset(*tools_in(each).values()) if isinstance(each, Pregel) else each for each in tools]
         self.activities.registry.add(Toolset(*members))
 
-    def wrap(
+    def wrap[GraphT: AnyGraph](
         self,
         graph: GraphT,
         *,

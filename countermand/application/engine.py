@@ -19,14 +19,13 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, override
 from weakref import WeakSet
 
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor, Worker
-from typing_extensions import override
 
 from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
@@ -50,7 +49,6 @@ from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metr
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_host import HostedGraph
 
-T = TypeVar("T")
 
 _EXIT_WITHIN = timedelta(seconds=20)
 """How long an exit waits for rollbacks. The next process of the application finishes the rest."""
@@ -193,7 +191,7 @@ class ApplicationEngine(TransactionEngine):
             raise ForkedAfterConnect
 
     @override
-    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
         if not self.running:
             # Otherwise Python would warn that the coroutine was never awaited.
             work.close()
@@ -215,7 +213,7 @@ class ApplicationEngine(TransactionEngine):
         # All callers share this future, so one that is cancelled must not cancel it.
         return await asyncio.shield(self._client)
 
-    async def serve_graph(self, name: str, graph: "HostedGraph", drain_seconds: float) -> None:
+    async def serve_graph(self, name: str, graph: HostedGraph, drain_seconds: float) -> None:
         """Run a graph for turns until the engine stops, in place of any earlier one of that name."""
         client = await self.client()
         self._graphs[name] = graph
@@ -380,7 +378,7 @@ class _EngineConfig:
     key: object
     parts: Sequence[object]
 
-    def matches(self, other: "_EngineConfig") -> bool:
+    def matches(self, other: _EngineConfig) -> bool:
         return self.key == other.key and [*map(id, self.parts)] == [*map(id, other.parts)]
 
 

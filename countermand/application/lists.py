@@ -1,7 +1,7 @@
 """The list of sagas, as the command line and the page both show it: the newest first, in pages."""
 
 from collections.abc import Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from temporalio.client import Client
 
@@ -12,10 +12,8 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.search import SagaListItem, SagaQuery
 
-T = TypeVar("T")
 
-
-class Page(NamedTuple, Generic[T]):
+class Page[T](NamedTuple):
     """The first items of a list."""
 
     items: list[T]

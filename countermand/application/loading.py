@@ -28,6 +28,7 @@ from countermand.application.names import LONGEST_ID, module_at, name_after, tas
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.settings import Settings
+from countermand.tools.callbacks import signature_of
 from countermand.tools.loading import APP_VARIABLE, import_named
 
 _CLOSE_WITHIN = 10.0
@@ -132,7 +133,7 @@ async def _open(factory: object, stack: AsyncExitStack) -> object:
 def _arguments_for(factory: Callable[..., object]) -> dict[str, object]:
     """Fill a factory's parameters, by their names or annotations, with an empty config and a runtime without a user."""
     arguments: dict[str, object] = {}
-    for name, parameter in inspect.signature(factory).parameters.items():
+    for name, parameter in signature_of(factory).parameters.items():
         if parameter.kind in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}:
             continue
         if "ServerRuntime" in str(parameter.annotation) or name == "runtime":
@@ -153,7 +154,7 @@ class _ServerRuntime:
     store = None
 
     @property
-    def execution_runtime(self) -> "_ServerRuntime":
+    def execution_runtime(self) -> _ServerRuntime:
         return self
 
 

@@ -4,8 +4,6 @@ Importing LangGraph and Temporal takes seconds, so each command is imported only
 one line on standard error, such as ``error: unknown command 'sagas': did you mean saga?``, without a traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -243,7 +241,7 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
         ready()
         code = _run(command, bound)
         sys.stdout.flush()
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return interruption.exit_code()
     except OutputBroken as error:
         return _output_failed(error)

@@ -12,6 +12,7 @@ import re
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
+from typing import override
 
 from temporalio.api.common.v1 import Payload
 from temporalio.api.failure.v1 import Failure
@@ -29,7 +30,6 @@ from temporalio.converter import (
     StorageDriverRetrieveContext,
     StorageDriverStoreContext,
 )
-from typing_extensions import override
 
 from countermand._files import make_private_folder
 from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadConverter

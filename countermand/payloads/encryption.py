@@ -12,7 +12,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import NoReturn, Self
+from typing import NoReturn, Self, override
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -26,7 +26,6 @@ from temporalio.converter import (
     WithSerializationContext,
     WorkflowSerializationContext,
 )
-from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.storage.envelope import Cipher, EnvelopeCodec, key_ids_of
@@ -73,7 +72,7 @@ class AesGcmCipher:
         for key in self._keys:
             try:
                 return key.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], None)
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 continue
         raise EncryptionError(f"the stored data was encrypted with a different key: add that key to {KEY_VARIABLE}")
 

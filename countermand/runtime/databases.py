@@ -67,7 +67,7 @@ def open_shared_database(settings: Settings) -> SharedDatabase:
     return SharedDatabase(open_once, WatermarkStore(settings.state_folder))
 
 
-def open_checkpoints(settings: Settings) -> "SqlCheckpointer":
+def open_checkpoints(settings: Settings) -> SqlCheckpointer:
     """Open the checkpointer of served graphs. On SQLite it has its own file, so that it does not delay the log."""
     from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - it loads LangGraph
 

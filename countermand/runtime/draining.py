@@ -9,10 +9,10 @@ import asyncio
 import math
 import time
 from collections.abc import Coroutine
+from typing import override
 
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand.saga.model.activity_inputs import STEP_ID
 

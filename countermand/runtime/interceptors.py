@@ -7,6 +7,7 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import override
 
 from temporalio import activity, workflow
 from temporalio.client import AsyncActivityHandle
@@ -20,7 +21,6 @@ from temporalio.worker import (
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
 )
-from typing_extensions import override
 
 from countermand.saga.model.workflow_helpers import workflow_logger
 

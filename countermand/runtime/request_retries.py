@@ -10,15 +10,12 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TypeVar
+from typing import override
 
 from temporalio.plugin import SimplePlugin
 from temporalio.service import ConnectConfig, RPCError, RPCStatusCode, ServiceClient
-from typing_extensions import override
 
 from countermand.runtime.temporal_internals import InterceptedServiceClient
-
-T = TypeVar("T")
 
 _OUTAGE = {RPCStatusCode.UNAVAILABLE, RPCStatusCode.UNKNOWN, RPCStatusCode.CANCELLED, RPCStatusCode.DEADLINE_EXCEEDED}
 """The statuses of a request whose connection was refused, was reset, or has stayed silent."""
@@ -47,7 +44,7 @@ class RequestRetryPlugin(SimplePlugin):
     ) -> ServiceClient:
         return InterceptedServiceClient(await next(config), self._send)
 
-    async def _send(self, send: Callable[[], Awaitable[T]], own_timeout: timedelta | None) -> T:
+    async def _send[T](self, send: Callable[[], Awaitable[T]], own_timeout: timedelta | None) -> T:
         # A long poll may have waited for a while, so the time counts from the first failure.
         first_failure: float | None = None
         while True:

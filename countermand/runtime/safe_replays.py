@@ -25,7 +25,7 @@ The runner also holds the workflows of Countermand 0.4 and 0.5, which today's co
 """
 
 import dataclasses
-from typing import cast
+from typing import cast, override
 
 from temporalio.worker import (
     Interceptor,
@@ -37,7 +37,6 @@ from temporalio.worker import (
     WorkflowRunner,
 )
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
-from typing_extensions import override
 
 from countermand.runtime.temporal_internals import (
     Activation,

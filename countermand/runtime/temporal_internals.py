@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from temporalio.bridge.proto.workflow_activation import WorkflowActivation
 from temporalio.bridge.proto.workflow_commands import SetPatchMarker, WorkflowCommand
@@ -16,7 +16,6 @@ from temporalio.bridge.proto.workflow_completion import WorkflowActivationComple
 from temporalio.common import VersioningBehavior
 from temporalio.service import ServiceClient
 from temporalio.worker import Worker, WorkflowInstanceDetails
-from typing_extensions import override
 
 METADATA_QUERY = "__temporal_workflow_metadata"
 """A query that the SDK answers for every workflow.

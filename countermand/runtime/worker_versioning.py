@@ -16,6 +16,7 @@ import dataclasses
 import logging
 import uuid
 from datetime import timedelta
+from typing import override
 
 from pydantic import Field
 from temporalio.api.deployment.v1 import WorkerDeploymentInfo
@@ -39,7 +40,6 @@ from temporalio.worker import (
     WorkflowRunner,
 )
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
-from typing_extensions import override
 
 from countermand.runtime.safe_replays import ReplaySafeWorkflowRunner
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
 
@@ -27,8 +26,6 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
 from countermand.servers.access.mcp import caller
 from countermand.servers.access.users import Permission
-
-T = TypeVar("T")
 
 MAX_LISTED = 200
 """The number of sessions that a list shows, the newest first."""
@@ -144,7 +141,7 @@ class TemporalSessionReader:
         return self._client.get_workflow_handle_for(ChatSession.run, session)
 
 
-async def _found(query: Awaitable[T]) -> T | None:
+async def _found[T](query: Awaitable[T]) -> T | None:
     """The result of a query, or None if the session does not exist."""
     try:
         return await if_found(query)

@@ -14,13 +14,12 @@ from contextlib import AbstractContextManager, asynccontextmanager, nullcontext,
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast, override
 
 from pydantic import JsonValue
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
-from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
@@ -49,8 +48,6 @@ from countermand.testing.harness import ToolInterceptor, failure, input_of
 from countermand.testing.provider_state import ProviderState
 from countermand.testing.recorded_responses import replacing
 from countermand.tools.restorable.field_paths import changes_between
-
-T = TypeVar("T")
 
 _RunActivity = Callable[[], Awaitable[object]]
 """Runs the intercepted activity, and so the tool's real code. It may be called more than once."""
@@ -540,7 +537,7 @@ class FaultInjector(ToolInterceptor):
             finally:
                 changed.update(before.differing(await self.state()))
 
-    async def _run_on_worker(self, write: ObservedWrite, work: Awaitable[T]) -> T:
+    async def _run_on_worker[T](self, write: ObservedWrite, work: Awaitable[T]) -> T:
         """Run a tool's function as its activity did: on the worker's event loop, and in the same context."""
         loop = cast("asyncio.AbstractEventLoop", self._worker_loop)
         coroutine = cast("Coroutine[None, None, T]", work)

@@ -66,7 +66,7 @@ class _Failure:
 class FreshProcess:
     """The first process's side. ``why_unusable`` is the reason for the last no of ``shares``."""
 
-    def __init__(self, connection: "Connection[Any, Any]") -> None:
+    def __init__(self, connection: Connection[Any, Any]) -> None:
         self.why_unusable = ""
         self._connection = connection
         self._first_state: JsonValue | _Failure = None
@@ -76,7 +76,7 @@ class FreshProcess:
 
     @classmethod
     @asynccontextmanager
-    async def started(cls, names: ApplicationNames) -> AsyncGenerator["FreshProcess"]:
+    async def started(cls, names: ApplicationNames) -> AsyncGenerator[FreshProcess]:
         """Start the process, and wait until it has imported the application and run the stage function."""
         own_end, other_end = multiprocessing.Pipe()
         with own_end:

@@ -340,7 +340,9 @@ def _is_generated(token: _ValueToken, new_value: str, *, may_count: bool) -> boo
     # The booking codes QWERTZ and ASDFGH are random, unlike the codes "approved" and "declined".
     is_code = token.words & _ID_WORDS and new_value.isupper()
     is_unreadable = bool(is_code or _DIGITS.search(token.text + new_value))
-    return is_unreadable and min(map(len, both)) >= _RANDOM_LENGTH and sum(map(ne, *both)) >= _RANDOM_CHANGES
+    return (
+        is_unreadable and min(map(len, both)) >= _RANDOM_LENGTH and sum(map(ne, *both, strict=False)) >= _RANDOM_CHANGES
+    )
 
 
 def _is_now(text: str) -> bool:

@@ -8,14 +8,13 @@ from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any, cast, override
 
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand.agents.chat.serving.graph_state import as_chat_graph
 from countermand.agents.langgraph.internals import AnyGraph

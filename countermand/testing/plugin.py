@@ -86,7 +86,7 @@ def _offline_models() -> Generator[None]:
 
 
 @pytest.fixture(scope="session")
-def toolset() -> "Toolset":
+def toolset() -> Toolset:
     """The tools to serve: those of ``COUNTERMAND_APP``, unless your ``conftest.py`` overrides it."""
     from countermand.settings import Settings
     from countermand.tools.loading import load_tools
@@ -95,7 +95,7 @@ def toolset() -> "Toolset":
 
 
 @pytest.fixture
-def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[Countermand]":
+def sagas(request: pytest.FixtureRequest, _offline_models: None) -> Generator[Countermand]:
     """The ``Countermand`` that the test's file imports, ``isolated`` for this test; or else one with the ``toolset``.
 
     The file may import the object, a graph that it has wrapped, or a module with one of these.
@@ -111,7 +111,7 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
         yield application
 
 
-def _applications_imported_by(test_module: ModuleType) -> "set[Countermand]":
+def _applications_imported_by(test_module: ModuleType) -> set[Countermand]:
     """Find the ``Countermand`` objects and the wrapped graphs in a test's module, and in the modules it imports."""
     from countermand.agents.langgraph.wrap import wrapping_of
     from countermand.application.client import Countermand
@@ -135,7 +135,7 @@ def script(tmp_path: Path, _offline_models: None) -> Callable[..., str]:
     """Writes a script of ``ScriptStep`` and returns the name of the model that follows it: ``script:PATH``."""
     import yaml
 
-    def write(*steps: "ScriptStep") -> str:
+    def write(*steps: ScriptStep) -> str:
         path = tmp_path / f"script-{uuid.uuid4().hex[:8]}.yaml"
         path.write_text(yaml.safe_dump([step.model_dump(mode="json") for step in steps]), "utf-8")
         return f"script:{path}"

@@ -34,7 +34,7 @@ class ProviderState:
         """
         return dict(_leaves(self.value, ""))
 
-    def differing(self, other: "ProviderState") -> set[str]:
+    def differing(self, other: ProviderState) -> set[str]:
         """Return the paths whose values differ. A missing path differs from any value, including None."""
         missing = object()
         paths = self.leaves.keys() | other.leaves.keys()

@@ -11,7 +11,7 @@ import json
 import threading
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast, override
 
 from langchain_core.caches import BaseCache
 from langchain_core.globals import get_llm_cache, set_llm_cache
@@ -19,7 +19,6 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.outputs import ChatGeneration, Generation
 from langchain_core.runnables import ensure_config
 from pydantic import JsonValue
-from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedError,

@@ -71,7 +71,7 @@ async def temporal_local(plugin: "CountermandPlugin | None" = None) -> AsyncGene
         yield env.client
 
 
-def _default_plugin() -> "CountermandPlugin":
+def _default_plugin() -> CountermandPlugin:
     from countermand.runtime.plugin import CountermandPlugin  # noqa: PLC0415 - see ``new_namespace``
 
     return CountermandPlugin(load_tools(Settings().app))

@@ -1,12 +1,11 @@
 """What the examples share: a provider that has no cars, and a model that follows a script."""
 
-from typing import Any, Self
+from typing import Any, Self, override
 
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import ToolException
-from typing_extensions import override
 
 TRIP = [(f"book_{kind}", {"city": "Oslo"}) for kind in ("flight", "hotel", "car")]
 

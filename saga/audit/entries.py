@@ -174,7 +174,7 @@ class ResidualEntry(EntryBase):
     reason: Salted | None = None
 
     @model_validator(mode="after")
-    def _giving_up_is_explained(self) -> "ResidualEntry":
+    def _giving_up_is_explained(self) -> ResidualEntry:
         if self.decision in {"give_up", "accept"} and self.reason is None:
             raise ValueError("reason: required to give up a residual, or to accept it")
         return self
@@ -237,7 +237,7 @@ class SagaAuditEntries(FrozenModel):
     entries: tuple[AuditEntry, ...] = Field(min_length=1)
 
     @model_validator(mode="after")
-    def _numbered_from_one(self) -> "SagaAuditEntries":
+    def _numbered_from_one(self) -> SagaAuditEntries:
         for position, entry in enumerate(self.entries, start=1):
             if entry.seq != position:
                 raise ValueError(f"entries: entry {position} of saga {self.saga_id!r} has seq {entry.seq}")

@@ -65,7 +65,7 @@ class TrustedKey(FrozenModel):
         try:
             key = Ed25519PublicKey.from_public_bytes(base64.b64decode(self.public))
             key.verify(base64.b64decode(signature), data)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -83,7 +83,7 @@ class Keyring(FrozenModel):
         """The key with this id, or None."""
         return next((key for key in self.keys if key.id == id_), None)
 
-    def rotated_to(self, signer: AuditSigner, size: int) -> "Keyring":
+    def rotated_to(self, signer: AuditSigner, size: int) -> Keyring:
         """A keyring in which only ``signer`` may sign from leaf ``size`` on.
 
         Raises:

@@ -210,7 +210,7 @@ class AuditLog:
         salts: str = "",
         witness: str = "",
         record_retention: timedelta = RECORD_RETENTION,
-    ) -> "AuditLog":
+    ) -> AuditLog:
         """The log of a state folder, in which the signing key must exist.
 
         Args:

@@ -19,11 +19,11 @@ NOT_SIGNED = "the decision is not signed by the user who started the servers: as
 class DecisionSigner(Interceptor):
     """Carries the key with which a client signs its decisions. It intercepts nothing."""
 
-    def __init__(self, key: "AuditSigner") -> None:
+    def __init__(self, key: AuditSigner) -> None:
         self.key = key
 
 
-def sign(content: bytes, client: Client, signer: "AuditSigner | None") -> str:
+def sign(content: bytes, client: Client, signer: AuditSigner | None) -> str:
     """The signature of a decision, by default with the client's own key; empty if there is no key."""
     interceptors = client.config(active_config=True)["interceptors"]
     signer = signer or next((carrier.key for carrier in interceptors if isinstance(carrier, DecisionSigner)), None)

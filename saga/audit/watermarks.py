@@ -43,7 +43,7 @@ class LogId(NamedTuple):
     first_leaf: str
     address: str
 
-    def may_be(self, other: "LogId") -> bool:
+    def may_be(self, other: LogId) -> bool:
         """Whether this log may be the ``other``, as it is now or as a backup has it."""
         if self.first_leaf:
             return self.first_leaf == other.first_leaf
@@ -88,7 +88,7 @@ class WatermarkStore:
         """The count that was kept last, or that of a new machine."""
         try:
             return WriteCount.model_validate_json((self._folder / _file_of_count(epoch)).read_bytes())
-        except (FileNotFoundError, ValidationError):
+        except FileNotFoundError, ValidationError:
             # A power failure may leave an empty file.
             return WriteCount(writer=uuid.uuid4().hex)
 

@@ -118,7 +118,7 @@ class AdmissionController:
         """How many sagas wait to begin."""
         return len(self._new)
 
-    async def enter(self, *, is_new: bool = False, waited: float = 0) -> "AdmissionPermit":
+    async def enter(self, *, is_new: bool = False, waited: float = 0) -> AdmissionPermit:
         """Wait for a permit. The caller must release it.
 
         Args:

@@ -15,14 +15,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from threading import Thread
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from countermand.saga.client.django_transactions import DjangoTransactions
 from countermand.saga.client.loop_bridge import CallerJob, SyncCaller, WaitingCaller, outcome_of
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.pipeline.attempts import in_thread
-
-T = TypeVar("T")
 
 
 class CallerThread:
@@ -47,7 +45,7 @@ class CallerThread:
             return None
         return caller if caller.running_jobs() <= self._callbacks else None
 
-    async def run(self, function: Callable[[], T], caller: WaitingCaller) -> asyncio.Future[T]:
+    async def run[T](self, function: Callable[[], T], caller: WaitingCaller) -> asyncio.Future[T]:
         """Have the waiting caller run a blocking function. The outcome is cancelled if the caller leaves first."""
         context = copy_context()
         # The function may call a tool from an event loop of its own, which must not wait for this very thread.
@@ -106,7 +104,7 @@ thread_of_call: ContextVar[CallingThread | None] = ContextVar("thread_of_call", 
 """In the activity of an undo, a probe or a read: the thread of its call, if this process has made that in sync code."""
 
 
-async def in_thread_of_call(function: Callable[[], T]) -> T:
+async def in_thread_of_call[T](function: Callable[[], T]) -> T:
     """Run a blocking callback where its call ran, if possible, and otherwise in the background."""
     if origin := thread_of_call.get():
         if caller := origin.waiting_caller():
@@ -117,7 +115,7 @@ async def in_thread_of_call(function: Callable[[], T]) -> T:
     return await in_thread(function)
 
 
-def _without_callers_error(function: Callable[[], T]) -> T:
+def _without_callers_error[T](function: Callable[[], T]) -> T:
     """Call a function, and unchain from its error the one that this thread is handling, as at the end of a block.
 
     An error is classified by its whole chain, and the reason for a rollback says nothing about an undo.

@@ -46,7 +46,7 @@ class DjangoTransactions:
         """The databases whose transaction has not ended since."""
         return {alias for alias, transaction in self.by_alias.items() if transaction.hook() is not None}
 
-    def has_begun_any_since(self, earlier: "DjangoTransactions") -> bool:
+    def has_begun_any_since(self, earlier: DjangoTransactions) -> bool:
         """Whether one of these transactions or savepoints began after an earlier moment of the same thread."""
         return any(
             alias not in earlier.open or transaction.savepoints - earlier.by_alias[alias].savepoints

@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TypeVar
 
 from temporalio.client import Client
 
@@ -16,8 +15,6 @@ from countermand.saga.client.lock_queues import LocalLockQueues
 from countermand.saga.client.run_throttle import CpuLoadMonitor, RunThrottle
 from countermand.saga.model.default_timeouts import ADMISSION_TIMEOUT
 from countermand.saga.model.types import SagaOptions
-
-T = TypeVar("T")
 
 
 class ClientEngine(ABC):
@@ -65,7 +62,7 @@ class ClientEngine(ABC):
         if (runtime := client.service_client.config.runtime) is not None:
             self.admission.metrics = QueueMetrics(runtime.metric_meter)
 
-    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
 

@@ -18,17 +18,13 @@ from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from queue import SimpleQueue
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, override
 
 import anyio
-from typing_extensions import override
 
 from countermand.saga.client.django_transactions import DjangoTransactions
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import JsonObject
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 class CallerCancelled(ToolUnavailable):
@@ -39,7 +35,7 @@ class CallerCancelled(ToolUnavailable):
 
 
 @dataclass(frozen=True, eq=False)
-class CallerJob(Generic[T]):
+class CallerJob[T]:
     """A function that a coroutine asks its caller to run. Without ``arun``, an async caller calls ``run`` in a thread.
 
     Cancelling ``outcome`` withdraws the job, unless it has begun.
@@ -101,7 +97,7 @@ _Message = CallerJob[Any] | JsonObject | None
 """A job, an event for the run's ``custom`` stream, or None when the coroutine has ended."""
 
 SubmitCoroutine = Callable[[Coroutine[object, object, Any]], Future[Any]]
-EngineWork = Callable[["WaitingCaller"], Coroutine[object, object, T]]
+type EngineWork[T] = Callable[[WaitingCaller], Coroutine[object, object, T]]
 
 
 class WaitingCaller(ABC):
@@ -123,7 +119,7 @@ class WaitingCaller(ABC):
         self._jobs: list[CallerJob[Any]] = []
         self._lock = threading.Lock()
 
-    async def call(
+    async def call[**P, T](
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run ``sync`` in a sync caller, or ``asynchronous`` in an async one. Raises ``CallerCancelled``."""
@@ -137,7 +133,7 @@ class WaitingCaller(ABC):
             raise CallerCancelled
         return await self.call_in_background(sync, asynchronous, *args, **kwargs)
 
-    async def call_in_background(
+    async def call_in_background[**P, T](
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like ``call``, but also after the caller has left: in another thread, or in another task on its loop."""
@@ -148,7 +144,7 @@ class WaitingCaller(ABC):
             raise CallerCancelled
         return outcome.result()
 
-    def blocks(self, other: "WaitingCaller") -> bool:
+    def blocks(self, other: WaitingCaller) -> bool:
         """Whether this caller is sync code that holds up the event loop of the other one while it waits."""
         return isinstance(self, SyncCaller) and isinstance(other, AsyncCaller) and self.loop is other.loop
 
@@ -167,7 +163,7 @@ class WaitingCaller(ABC):
         """The jobs that the caller is busy with, and that a further one would have to wait for."""
         return {job for job in self._jobs if job.outcome.running() and not job.is_concurrent}
 
-    def in_context(self, job: CallerJob[T]) -> CallerJob[T]:
+    def in_context[T](self, job: CallerJob[T]) -> CallerJob[T]:
         """A copy of a sync job that has this caller's context variables, whichever caller does it."""
         return replace(job, run=partial(self._context.copy().run, job.run))
 
@@ -191,14 +187,14 @@ class WaitingCaller(ABC):
                 job.outcome.cancel()
 
 
-def _job_for(
+def _job_for[**P, T](
     sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
 ) -> CallerJob[T]:
     arun = partial(asynchronous, *args, **kwargs) if asynchronous else None
     return CallerJob(partial(sync, *args, **kwargs), arun)
 
 
-async def outcome_of(job: CallerJob[T]) -> asyncio.Future[T]:
+async def outcome_of[T](job: CallerJob[T]) -> asyncio.Future[T]:
     """Wait until a job is done or withdrawn. A plain ``await`` would take its withdrawal for our own cancellation."""
     outcome = asyncio.wrap_future(job.outcome)
     # After our own cancellation nobody reads the job's error, of which asyncio would warn.
@@ -207,7 +203,7 @@ async def outcome_of(job: CallerJob[T]) -> asyncio.Future[T]:
     return outcome
 
 
-class SyncCaller(WaitingCaller, Generic[T]):
+class SyncCaller[T](WaitingCaller):
     """A thread that starts a coroutine and waits for it. After ``events()`` is exhausted, ``outcome`` is done."""
 
     def __init__(self, submit: SubmitCoroutine, work: EngineWork[T]) -> None:
@@ -244,7 +240,7 @@ class SyncCaller(WaitingCaller, Generic[T]):
         return self.outcome.result()
 
 
-class AsyncCaller(WaitingCaller, Generic[T]):
+class AsyncCaller[T](WaitingCaller):
     """A task that starts a coroutine and waits for it. Other tasks on its loop do the jobs, one after the other.
 
     Unlike a thread, it can give up a job whose coroutine has ended, as after a timeout.
@@ -322,7 +318,7 @@ def is_on_loop() -> bool:
     return False
 
 
-def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
+def blocking[**P, T](method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
     """Make a sync function of an async one. It has its own thread and loop, so it also works in a notebook."""
 
     @wraps(method)

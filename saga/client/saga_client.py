@@ -18,7 +18,7 @@ import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import timedelta
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import ApplicationError, TemporalError, WorkflowAlreadyStartedError
@@ -64,8 +64,6 @@ from countermand.saga.workflows.messages import (
     SagaReply,
     TransactionResult,
 )
-
-T = TypeVar("T")
 
 _CHECK_EVERY = 10.0
 """Seconds between checks that a saga still answers, while a request waits."""
@@ -391,7 +389,7 @@ class SagaClient:
 
     # Sending a request.
 
-    async def _request(self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
+    async def _request[T](self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
         """Make one request to the saga, and wait for as long as the saga shows signs of life.
 
         Raises:
@@ -403,7 +401,7 @@ class SagaClient:
         try:
             await self._watch(request, workflow)
             return request.result()
-        except (WorkflowFailureError, WorkflowAlreadyStartedError):
+        except WorkflowFailureError, WorkflowAlreadyStartedError:
             # These are responses from Temporal, not signs of an outage.
             raise
         except TemporalError as error:
@@ -447,7 +445,7 @@ class SagaClient:
         self._workflow.start = start
         return self._workflow
 
-    async def _watch(self, request: asyncio.Future[T], workflow: SagaWorkflowHandle) -> None:
+    async def _watch[T](self, request: asyncio.Future[T], workflow: SagaWorkflowHandle) -> None:
         """Wait for a request, and raise if its saga will not answer.
 
         A request may legitimately take long, as while its tool runs. So we don't time it out, but query the saga.
@@ -601,7 +599,7 @@ def _is_in_doubt(report: SagaReport, step_key: str) -> bool:
     return any(each.key == step_key and each.status is ResidualStatus.IN_DOUBT for each in report.residuals)
 
 
-async def _is_done_within(future: asyncio.Future[T], seconds: float) -> bool:
+async def _is_done_within[T](future: asyncio.Future[T], seconds: float) -> bool:
     """Wait for a future for a limited time. Unlike ``asyncio.wait_for``, this leaves it running after the timeout."""
     done, _ = await asyncio.wait([future], timeout=seconds)
     return bool(done)

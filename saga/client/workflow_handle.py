@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from temporalio.client import (
     AsyncActivityCancelledError,
@@ -41,8 +41,6 @@ from countermand.saga.workflows.messages import (
     TransactionResult,
 )
 from countermand.saga.workflows.user_workflow import STATUS
-
-RequestT = TypeVar("RequestT", bound=ClientRequest)
 
 _IN_FLIGHT = 8
 """Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
@@ -144,11 +142,11 @@ class SagaWorkflowHandle:
         lease = self._client.get_async_activity_handle(workflow_id=self.id, run_id=None, activity_id=LEASE_ACTIVITY)
         try:
             await lease.heartbeat()
-        except (RPCError, AsyncActivityCancelledError):
+        except RPCError, AsyncActivityCancelledError:
             # The activity has not started yet, or has timed out in an outage. The signal makes the saga start one.
             await if_found(self.handle.signal(ApplicationSaga.renew))
 
-    def _from_this_client(self, request: RequestT) -> RequestT:
+    def _from_this_client[RequestT: ClientRequest](self, request: RequestT) -> RequestT:
         return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
 
     async def _send(self, request: CallRequest) -> SagaReply:

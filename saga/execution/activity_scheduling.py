@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
@@ -58,8 +58,6 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.types import ObjectSnapshot, ProbeAnswer, StepContext
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, missed_heartbeat
-
-T = TypeVar("T")
 
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
@@ -247,7 +245,7 @@ async def look_up(step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering:
     return await _preferring_caller(step, probe)
 
 
-async def ask_before_call(
+async def ask_before_call[T](
     step: SagaStep, name: str, result_type: type[T], recovery_timeout: timedelta, *, summary: str
 ) -> T:
     """Run one of a tool's functions that only read, preferably in the process of its call. Raises ``ActivityError``."""
@@ -303,7 +301,7 @@ async def call_price(step: SagaStep, recovery_timeout: timedelta) -> Money | Non
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-async def despite_outage(read: Callable[[], Awaitable[T]], recovery_timeout: timedelta) -> T:
+async def despite_outage[T](read: Callable[[], Awaitable[T]], recovery_timeout: timedelta) -> T:
     """Repeat an activity that only reads while its faults are transient, until the recovery deadline.
 
     Raises:
@@ -474,7 +472,7 @@ def _undo_limits(step: SagaStep, *, is_single_attempt: bool) -> dict[str, Any]:
     }
 
 
-async def _preferring_caller(step: SagaStep, execute: Callable[..., Awaitable[T]]) -> T:
+async def _preferring_caller[T](step: SagaStep, execute: Callable[..., Awaitable[T]]) -> T:
     """Run an activity in the process that made the call, or in any other if that process is gone.
 
     Another process is only the second choice, because its environment may differ, as may the account that it acts on.

@@ -192,7 +192,7 @@ class SagaStep:
         """Whether the step only counts other steps against a daily limit."""
         return self.tool.name == RESERVE_LIMIT
 
-    def covers(self, purchase: "SagaStep") -> bool:
+    def covers(self, purchase: SagaStep) -> bool:
         """Whether the step is the reservation of a purchase. After a reset, its number alone would not show that."""
         return self.is_reservation and purchase.call.reservation == self.no
 
@@ -388,7 +388,7 @@ class SagaStep:
         self.call = call
         self.client_options = options
 
-    def link_to_reservation(self, reservation: "SagaStep") -> None:
+    def link_to_reservation(self, reservation: SagaStep) -> None:
         """Name the call's reservation in the activity's input, so that every workflow that undoes it knows that."""
         self.call = self.call.model_copy(update={"reservation": reservation.no})
 
@@ -436,7 +436,7 @@ class SagaStep:
             # That activity may wait on the lost process's queue. Without a key, its outcome must not be made unknown.
             self.forward.activity.cancel()
 
-    def take_over(self, earlier: "SagaStep") -> None:
+    def take_over(self, earlier: SagaStep) -> None:
         """Continue from what a run before a reset knew of this call, with all that identifies its effect."""
         of_this_run = {"queue": self.call.queue, "request": self.call.request, "reservation": self.call.reservation}
         self.call = earlier.call.model_copy(update=of_this_run)
@@ -528,7 +528,7 @@ class SagaStep:
             resends=self.call.resends,
         )
 
-    def residual(self, waits_for: "SagaStep | None" = None) -> Residual:
+    def residual(self, waits_for: SagaStep | None = None) -> Residual:
         """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
         if self.is_watched:
             return self._watching()
@@ -538,7 +538,7 @@ class SagaStep:
             return self._in_conflict()
         return self._not_undone(waits_for)
 
-    def _not_undone(self, waits_for: "SagaStep | None") -> Residual:
+    def _not_undone(self, waits_for: SagaStep | None) -> Residual:
         """The residual of a step that is neither watched nor in conflict. The first situation that applies is shown."""
         name = self.tool.name
         undo = self.tool.undo_name

@@ -150,7 +150,7 @@ class StepLocks:
         request = _request_for(call, names, within).model_copy(update={"waited": used})
         try:
             await _outwait_late_undo(await self._wait(request, call), within - used)
-        except (ToolBusy, asyncio.CancelledError):
+        except ToolBusy, asyncio.CancelledError:
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
             # and fails. A release by step would also free the locks that the saga itself took, before their undo.
             self._send_release(LockRelease(keys=(request.id,), at=workflow.now()))

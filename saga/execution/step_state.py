@@ -193,7 +193,7 @@ class ForwardCallState:
         releases_caller: The recovery outlasted its caller's deadline, and pauses in the background.
     """
 
-    activity: "asyncio.Task[StepOutput] | None" = field(default=None, repr=False)
+    activity: asyncio.Task[StepOutput] | None = field(default=None, repr=False)
     outcome: CallOutcome | None = None
     result: JsonObject | None = None
     succeeded_at: datetime | None = None
@@ -221,7 +221,7 @@ class ForwardCallState:
         """Keep the newest snapshot. A response without one leaves the earlier one in place."""
         self.snapshot = snapshot or self.snapshot
 
-    def start_activity(self, activity: "asyncio.Task[StepOutput]") -> None:
+    def start_activity(self, activity: asyncio.Task[StepOutput]) -> None:
         """Record the activity of the current attempt."""
         self.activity = activity
 

@@ -5,7 +5,7 @@ Temporal's history is the ledger's write-ahead log: an activity's input is there
 
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 from temporalio.api.common.v1 import Payloads
@@ -55,8 +55,6 @@ from countermand.saga.model.earlier_releases import tool_of
 from countermand.saga.model.ids import SegmentId
 from countermand.saga.model.pending import COMPLETE, ValidatedCompletion, step_of
 from countermand.saga.model.sizes import truncated
-
-T = TypeVar("T")
 
 DECIDE = "countermand.decide"
 """The update with an operator's decision."""
@@ -166,7 +164,7 @@ class _HistoryReader:
         if undo.given.lands_within:
             self._events.append(UndoUnanswered(self._now, undo.step, self._now + undo.given.lands_within))
 
-    async def _end_of(self, event: HistoryEvent, output: type[T]) -> T | NoOutput:
+    async def _end_of[T](self, event: HistoryEvent, output: type[T]) -> T | NoOutput:
         if _was_not_taken(event):
             return NotTaken()
         if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
@@ -260,6 +258,6 @@ async def failure_message(converter: DataConverter, failure: Failure) -> str:
     return error.message if isinstance(error, FailureError) else str(error)
 
 
-async def decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
+async def decode[T](converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
     """The first value of an event's input or result."""
     return (await converter.decode(payloads.payloads, [hint]))[0]

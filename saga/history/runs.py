@@ -90,7 +90,7 @@ def _is_closing_after_commit(run: WorkflowExecutionDescription) -> bool:
 
 
 async def inherited_options(
-    client: Client, origin: "WorkflowExecutionDescription | ClosedSaga | None", options: SagaOptions
+    client: Client, origin: WorkflowExecutionDescription | ClosedSaga | None, options: SagaOptions
 ) -> SagaOptions:
     """The options for a saga's later segments: these, with some of those of its own run or its record."""
     if origin is None:

@@ -5,7 +5,7 @@ import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from temporalio import workflow
 from temporalio.api.enums.v1 import TaskQueueType
@@ -31,11 +31,6 @@ from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal, SagaOptions
 
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
-
-InputT = TypeVar("InputT")
-
 SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
 SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
 SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
@@ -45,7 +40,7 @@ SAGA_DIGEST = SearchAttributeKey.for_keyword("SagaDigest")
 SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_DIGEST)
 
 
-async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
+async def if_found[ResultT](request: Awaitable[ResultT]) -> ResultT | None:
     """Await a request and return its result, or None if Temporal answers NOT_FOUND. Other errors are raised."""
     try:
         return await request
@@ -55,7 +50,7 @@ async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
         return None
 
 
-async def if_replayable(handle: WorkflowHandle[Any, Any], query: Awaitable[ResultT]) -> ResultT | None:
+async def if_replayable[ResultT](handle: WorkflowHandle[Any, Any], query: Awaitable[ResultT]) -> ResultT | None:
     """Like ``if_found``, for a query. A closed workflow of 0.4 or 0.5 can't answer, and so counts as expired."""
     try:
         return await if_found(query)
@@ -93,7 +88,7 @@ def unreachable_means(consequence: str) -> Generator[None]:
         raise TemporalUnreachable(f"a request to Temporal has timed out. {consequence}") from error
 
 
-async def bounded_gather(
+async def bounded_gather[ItemT, ResultT](
     function: Callable[[ItemT], Awaitable[ResultT]], items: Iterable[ItemT], *, limit: int = 16
 ) -> list[ResultT]:
     """Call a function for every item, at most ``limit`` at a time; the results are in the order of the items."""
@@ -172,7 +167,7 @@ class StoredData:
         """Do nothing: the workflow's first event holds the data, and ``read_start_input`` reads it."""
 
 
-async def read_start_input(
+async def read_start_input[InputT](
     client: Client, workflow_id: str, input_type: type[InputT], *, run_id: str | None = None
 ) -> InputT:
     """The argument of a workflow's run, by default of its newest one.

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionStatus
@@ -44,8 +43,6 @@ from countermand.saga.model.errors import AuditError, NoDatabase
 from countermand.saga.model.types import CallOutcome
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.records.timestamps import EPOCH, microseconds
-
-T = TypeVar("T")
 
 _LOCAL_TIMEOUT_SECONDS = 1
 """A local activity holds up its workflow task, and with it the saga's other calls and its process's admission."""
@@ -108,7 +105,7 @@ async def restore_locks(client: Client, step: RecordedStep) -> None:
     await _change_table(client, partial(LockTable.restore, request=request))
 
 
-async def _change_table(client: Client, change: Callable[[LockTable], T]) -> T:
+async def _change_table[T](client: Client, change: Callable[[LockTable], T]) -> T:
     return await database_of(client).write(lambda connection: change(LockTable(connection, client.namespace)))
 
 

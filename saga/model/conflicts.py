@@ -38,7 +38,7 @@ class FieldDifference(FrozenModel):
         current = json.dumps(self.current, ensure_ascii=False)
         return f"{self.name or 'the value'} was {old} before the call and {ours} after it, and is {current} now"
 
-    def for_display(self) -> "FieldDifference":
+    def for_display(self) -> FieldDifference:
         """A copy whose values are masked and cut."""
         return FieldDifference(
             name=self.name[:_LONGEST_VALUE],

@@ -46,7 +46,7 @@ class DeclarationSite:
             elif name in sys.modules:
                 yield vars(sys.modules[name])
 
-    def has_code_of(self, other: "DeclarationSite") -> bool:
+    def has_code_of(self, other: DeclarationSite) -> bool:
         """Whether one ``def`` statement has made both tools, as in a factory or a loop."""
         own, theirs = (getattr(site.functions[0], "__code__", None) for site in (self, other))
         return own is theirs

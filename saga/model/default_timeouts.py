@@ -77,7 +77,7 @@ def parse_retry_after(header: str) -> timedelta | None:
     """The delay in a ``Retry-After`` header (RFC 9110), at most an hour; None unless it is seconds or a date."""
     try:
         return _bounded((parsedate_to_datetime(header) - datetime.now(UTC)).total_seconds())
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return parse_delay(header)
 
 

@@ -26,10 +26,9 @@
 
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Any
+from typing import Any, override
 
 from temporalio.exceptions import ApplicationError, TemporalError
-from typing_extensions import override
 
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.exception_formatting import NOT_AVAILABLE
@@ -77,19 +76,19 @@ class ToolBusy(ToolRefused):
     """
 
     @classmethod
-    def timed_out(cls, resource: str, waited: timedelta) -> "ToolBusy":
+    def timed_out(cls, resource: str, waited: timedelta) -> ToolBusy:
         """Build the error for a call whose wait for a lock has timed out."""
         seconds = waited.total_seconds()
         return cls(f"busy: {resource} is still in use by another saga after {seconds:g} s; try again later")
 
     @classmethod
-    def after_unanswered_undo(cls, left: timedelta) -> "ToolBusy":
+    def after_unanswered_undo(cls, left: timedelta) -> ToolBusy:
         """Build the error for a call whose effect could be removed by the late request of an undo."""
         seconds = left.total_seconds()
         return cls(f"busy: an earlier undo got no response, and may still arrive; try again in {seconds:.0f} s")
 
     @classmethod
-    def deadlocked(cls, resource: str) -> "ToolBusy":
+    def deadlocked(cls, resource: str) -> ToolBusy:
         """Build the error for a call that is refused to break a deadlock."""
         return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
 

@@ -152,7 +152,7 @@ class SagaName(NamedTuple):
     execution: str
 
     @classmethod
-    def parse(cls, name: str) -> "SagaName | None":
+    def parse(cls, name: str) -> SagaName | None:
         """Split a name, or return None if it has no execution."""
         parts = _SAGA_NAME.fullmatch(name)
         return parts and cls(parts["saga_id"], parts["execution"])
@@ -168,13 +168,13 @@ class SegmentId(NamedTuple):
     no: int
 
     @classmethod
-    def parse(cls, workflow_id: str) -> "SegmentId | None":
+    def parse(cls, workflow_id: str) -> SegmentId | None:
         """Split a workflow's id, or return None if it is no segment's. The number of one of its seals may follow."""
         parts = _SEGMENT_ID.fullmatch(workflow_id)
         return parts and cls(SagaName(parts["saga_id"], parts["execution"]), int(parts["no"]))
 
     @property
-    def next(self) -> "SegmentId":
+    def next(self) -> SegmentId:
         """The id of the following segment."""
         return SegmentId(self.saga, self.no + 1)
 

@@ -11,13 +11,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _NO_DEADLINE = timedelta(days=365)
 """Temporal requires one of two timeouts. That of all attempts together has a single timer, which does not leak."""
@@ -43,7 +40,9 @@ async def run_local_activity(
     )
 
 
-def attempt_timeout(limit: timedelta) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
+def attempt_timeout[**P, T](
+    limit: timedelta,
+) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
     """Cancel an activity's attempt after ``limit``, and fail it with a ``TimeoutError``, which Temporal retries."""
 
     def decorate(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:

@@ -9,10 +9,10 @@ repeats that text, and those of the error's causes. Such an error reaches a log 
 
 import logging
 import traceback
+from typing import override
 
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand.saga.model.activity_inputs import REFUSED
 from countermand.saga.model.masking import masked_for_log, masked_refusal

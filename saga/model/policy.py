@@ -6,7 +6,7 @@ from datetime import date, timedelta
 from decimal import Decimal
 from itertools import chain
 from operator import not_
-from typing import Annotated, Literal, Self, TypeVar
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, StrictBool, StrictInt, StrictStr, StringConstraints, field_validator, model_validator
 
@@ -22,7 +22,6 @@ _DIGITS = {
 
 _MONEY_TEXT = re.compile(r"(?P<number>\d{1,3}(,\d{3}){0,5}(\.\d{1,3})?) (?P<currency>[A-Z]{3})")
 
-RuleT = TypeVar("RuleT")
 
 ApprovalRule = Annotated[str, StringConstraints(strict=True, pattern=r"^(never|always|irreversible|above \d{1,12})$")]
 """When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
@@ -191,7 +190,7 @@ class Policy(FrozenModel):
         def names(tools: tuple[str, ...]) -> tuple[str, ...]:
             return tuple(new_names.get(tool, tool) for tool in tools)
 
-        def rules(by_tool: Mapping[str, RuleT]) -> dict[str, RuleT]:
+        def rules[RuleT](by_tool: Mapping[str, RuleT]) -> dict[str, RuleT]:
             return {new_names.get(tool, tool): rule for tool, rule in by_tool.items()}
 
         by_agent = {agent: rules(limits) for agent, limits in self.limits.agents.items()}
@@ -203,7 +202,7 @@ class Policy(FrozenModel):
         }
         return self.model_copy(update=changes)
 
-    def extended(self, later: "Policy") -> Self:
+    def extended(self, later: Policy) -> Self:
         """Add a later policy's rules for the tools that have none of that kind. No rule of this policy changes.
 
         Say a release adds the tool ``refund``, and an approval for it. A saga that began before must ask, too.

@@ -153,11 +153,11 @@ class RollbackCause(FrozenModel):
             return ""
         return f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
-    def for_operator(self) -> "RollbackCause":
+    def for_operator(self) -> RollbackCause:
         """Return the cause without what only a developer can act on."""
         return self.model_copy(update={"message": without_json(without_detail(self.message)), "advice": ""})
 
-    def for_customer(self, saga_id: str) -> "RollbackCause":
+    def for_customer(self, saga_id: str) -> RollbackCause:
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
         if self.kind is CauseKind.REVOKED:
             # The message is the reason that was given for the audit log.
@@ -317,11 +317,11 @@ class Residual(FrozenModel):
     checked: bool = Field(default=False, exclude_if=lambda checked: not checked)
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
 
-    def for_operator(self) -> "Residual":
+    def for_operator(self) -> Residual:
         """The residual without what only a developer can act on."""
         return self.model_copy(update={"message": in_plain_words(self.message)})
 
-    def for_customer(self) -> "Residual":
+    def for_customer(self) -> Residual:
         """The residual without the error of its undo, which follows the first colon, and without others' values."""
         # No other residual quotes an error or a conflict in its message.
         if self.conflict is None and self.status not in {ResidualStatus.FAILED, ResidualStatus.RETRYING}:
@@ -376,7 +376,7 @@ class LockWait(FrozenModel):
     holder: str
     same_user: bool
 
-    def redacted(self) -> "LockWait":
+    def redacted(self) -> LockWait:
         """Return the wait as its user may see it, hiding the holder's id if that is another user's saga."""
         return self if self.same_user else self.model_copy(update={"holder": "another saga"})
 
@@ -432,7 +432,7 @@ class SagaReport(StoredModel):
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
 
-    def for_customer(self) -> "SagaReport":
+    def for_customer(self) -> SagaReport:
         """The report without the text of any exception, and without values that may be another customer's."""
         approvals = tuple(approval.model_copy(update={"current": None}) for approval in self.approvals)
         residuals = tuple(residual.for_customer() for residual in self.residuals)

@@ -14,15 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from json.encoder import encode_basestring
 from operator import methodcaller
-from typing import TypeVar
 
 import rfc8785
 from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
 
 from countermand.saga.model.types import JsonObject
-
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 EXACT_VALUE = "$python"
 """The field of an untyped result that keeps the Python types which its JSON loses. Models don't read it."""
@@ -65,13 +62,13 @@ def dump_args(args: BaseModel) -> JsonObject:
     return complete
 
 
-def load(model: type[ModelT], stored: JsonValue) -> ModelT:
+def load[ModelT: BaseModel](model: type[ModelT], stored: JsonValue) -> ModelT:
     """Read stored arguments, or a stored result. Raises ``pydantic.ValidationError``."""
     # As JSON text, in which a strict model accepts strings for dates, decimals and enumerations.
     return model.model_validate_json(json.dumps(stored), by_alias=False, by_name=True)
 
 
-def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
+def load_recorded[ModelT: BaseModel](model: type[ModelT], stored: JsonValue) -> ModelT:
     """Load a value that an earlier release may have stored. Raises ``ValueError`` if data would be lost or changed."""
     try:
         loaded = load(model, stored)

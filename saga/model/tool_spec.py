@@ -3,10 +3,9 @@
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Generic, Protocol, Self
+from typing import Any, Protocol, Self
 
 from pydantic import BaseModel, JsonValue
-from typing_extensions import TypeVar
 
 from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.declaration_site import DeclarationSite
@@ -37,9 +36,6 @@ from countermand.saga.model.types import (
     UndoResult,
 )
 
-ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
-ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
-
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotReaders:
@@ -59,7 +55,7 @@ class SnapshotReaders:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ToolSpec(Generic[ArgsT, ResultT]):
+class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     """The specification of a tool: the ``declaration`` of a declared tool.
 
     The attributes not listed here are its options: see ``tools/options.py``.
@@ -283,7 +279,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         return [name for name, field in self.result.model_fields.items() if field.annotation is Money]
 
 
-class DeclaredTool(Protocol[ArgsT, ResultT]):
+class DeclaredTool[ArgsT: BaseModel = Any, ResultT: BaseModel = Any](Protocol):
     """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``."""
 
     @property

@@ -3,11 +3,10 @@
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from typing import Any, cast, override
 from weakref import WeakValueDictionary
 
 from temporalio import activity, client, worker, workflow
-from typing_extensions import override
 
 from countermand.saga.model.activity_inputs import undo_activity_name
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
@@ -22,8 +21,6 @@ _with_lifespan = WeakValueDictionary[int, ToolSpec]()
 """The tools of all toolsets that have a lifespan, by their ``id()``."""
 
 _TOOLS = "__countermand_tools"
-
-T = TypeVar("T")
 
 
 def has_lifespan(tool: ToolSpec) -> bool:
@@ -61,7 +58,7 @@ class Toolset(Mapping[str, ToolSpec]):
 
     def __init__(
         self,
-        *members: "DeclaredTool | Toolset",
+        *members: DeclaredTool | Toolset,
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], ToolSpec | None] | None = None,
         registered: Callable[[], Mapping[str, DeclaredTool]] | None = None,
@@ -83,11 +80,11 @@ class Toolset(Mapping[str, ToolSpec]):
             if (undo := undo_activity_name(tool)) in self._tools:
                 raise ToolDeclarationError(f"tool {tool.name!r}: its undo {undo!r} has the name of a tool: rename one")
 
-    def has_lifespans_of(self, other: "Toolset") -> bool:
+    def has_lifespans_of(self, other: Toolset) -> bool:
         """Whether entering this toolset also enters all lifespans of another."""
-        return all(lifespan in self._lifespans for lifespan in other._lifespans)  # noqa: SLF001 - of the same class
+        return all(lifespan in self._lifespans for lifespan in other._lifespans)
 
-    def _add(self, member: "DeclaredTool | Toolset") -> None:
+    def _add(self, member: DeclaredTool | Toolset) -> None:
         if isinstance(member, Toolset):
             self._include(member)
             return
@@ -102,12 +99,12 @@ class Toolset(Mapping[str, ToolSpec]):
         elif self._tools[tool.name] is not tool:
             raise ToolDeclarationError(f"two different tools are named {tool.name!r}: rename one, or leave it out")
 
-    def _include(self, other: "Toolset") -> None:
+    def _include(self, other: Toolset) -> None:
         """Add another toolset's tools and lifespans."""
-        self._lifespans += other._lifespans  # noqa: SLF001 - of the same class
-        self._finders += other._finders  # noqa: SLF001
-        self._registries += other._registries  # noqa: SLF001
-        for declared in other._declared.values():  # noqa: SLF001
+        self._lifespans += other._lifespans
+        self._finders += other._finders
+        self._registries += other._registries
+        for declared in other._declared.values():
             self._add(declared)
 
     @property
@@ -237,7 +234,7 @@ def why_not_served(tool: ToolSpec) -> str | None:
 
 
 @contextmanager
-def bound(variable: ContextVar[T], value: T) -> Generator[None]:
+def bound[T](variable: ContextVar[T], value: T) -> Generator[None]:
     """Set a variable for the body and the tasks that it starts, such as the activities of a worker."""
     before = variable.set(value)
     try:

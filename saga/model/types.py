@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
@@ -13,8 +13,6 @@ from countermand.saga.model.ids import StepId
 from countermand.saga.model.masking import masked
 from countermand.saga.model.sizes import TEXT_BYTES, truncated
 from countermand.saga.model.user_accounts import AccountId, stored_name
-
-ResultT = TypeVar("ResultT", bound=BaseModel)
 
 ID_PATTERN = r"^[A-Za-z0-9._-]{1,64}$"
 """The ids of sessions, batches and lines."""
@@ -94,13 +92,13 @@ class Principal(FrozenModel):
     is_pseudonym: bool = Field(default=False, exclude_if=lambda is_pseudonym: not is_pseudonym, repr=False)
 
     @classmethod
-    def from_stored(cls, user: str | None, tenant: str) -> "Principal":
+    def from_stored(cls, user: str | None, tenant: str) -> Principal:
         """The principal whose stored names a row or a workflow has; for internal use."""
         is_pseudonym = any(name != stored_name(name) for name in (user, tenant) if name)
         return cls(user=user, tenant=tenant, is_pseudonym=is_pseudonym)
 
     @property
-    def stored(self) -> "Principal":
+    def stored(self) -> Principal:
         """The principal as it appears wherever nothing is encrypted or erased; for internal use."""
         if self.is_pseudonym:
             return self
@@ -255,7 +253,7 @@ class StepContext(StoredModel):
         """Whether no saga has recorded the call; for internal use."""
         return not self.rule
 
-    def for_tool(self) -> "StepContext":
+    def for_tool(self) -> StepContext:
         """Return the context as a tool's functions see it; for internal use.
 
         Say a charge was refunded, because the rest of its call was missing. Under its old key, the provider would only
@@ -316,7 +314,7 @@ class ProbeAnswer(StrEnum):
 
 
 @dataclass(frozen=True)
-class ProbeResult(Generic[ResultT]):
+class ProbeResult[ResultT: BaseModel]:
     """The result of a probe.
 
     Attributes:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TypeVar
 
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, FailureError, TimeoutType
@@ -12,8 +11,6 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.ids import SegmentId, first_later_segment
 from countermand.saga.model.masked_logs import masking_logger
-
-T = TypeVar("T")
 
 workflow_logger = workflow.LoggerAdapter(masking_logger("countermand"), None)
 """Our log, for workflow code: silent in a replay. Temporal's ``workflow.logger`` is the application's to configure."""
@@ -38,8 +35,8 @@ def recorded_flag(name: str, *, value: bool) -> bool:
 async def wait_until(condition: Callable[[], bool], *, within: timedelta, summary: str | None = None) -> bool:
     """Wait for a condition, and return whether it came true in time. Temporal's UI shows ``summary`` on the timer.
 
-    ``workflow.wait_condition`` with a timeout uses ``asyncio.wait_for``, which wakes its task earlier since Python
-    3.12. That reorders commands, so a worker on one version could not continue a saga that began on the other.
+    ``workflow.wait_condition`` with a timeout uses ``asyncio.wait_for``, whose timing differs between Python's
+    versions. That reorders commands, so a worker on one version could not continue a saga that began on another.
     """
     if within <= timedelta():
         return condition()
@@ -51,7 +48,7 @@ async def wait_until(condition: Callable[[], bool], *, within: timedelta, summar
         timer.cancel()
 
 
-async def uninterrupted(work: Awaitable[T]) -> T:
+async def uninterrupted[T](work: Awaitable[T]) -> T:
     """Wait until a task or a coroutine has finished, however often the waiter is cancelled meanwhile."""
     task = asyncio.ensure_future(work)
     while not task.done():
@@ -70,7 +67,7 @@ def missed_heartbeat(error: ActivityError) -> bool:
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.HEARTBEAT
 
 
-async def despite_late_heartbeats(execute: Callable[..., Awaitable[T]]) -> T:
+async def despite_late_heartbeats[T](execute: Callable[..., Awaitable[T]]) -> T:
     """Run an idempotent activity so that a dead worker is replaced quickly, and a slow one does not fail it.
 
     ``execute`` gets the keyword argument ``heartbeat_timeout``. Raises ``ActivityError``.

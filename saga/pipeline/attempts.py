@@ -24,13 +24,12 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import ParamSpec, TypeVar
+from typing import override
 
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
-from typing_extensions import override
 
 from countermand.saga.model.default_timeouts import (
     HEARTBEAT_TIMEOUT,
@@ -49,8 +48,6 @@ from countermand.saga.pipeline.http_and_network_errors import causes
 
 _logger = logging.getLogger("countermand")
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
 THREADS = 128
 """The most threads of one tool's call, undo, probe or price in a worker. They are started as they are needed."""
@@ -114,7 +111,7 @@ class _FreshThreads(ThreadPoolExecutor):
     """
 
     @override
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def on_new_thread() -> T:
             with ThreadPoolExecutor(1, _THREAD_NAME) as thread:
                 return thread.submit(fn, *args, **kwargs).result()
@@ -271,14 +268,14 @@ def threads_of_attempt() -> Executor | None:
     return None if running is None else running.threads
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread[T](function: Callable[[], T]) -> T:
     """Run a blocking function in a thread. Within an attempt, the thread is from the pool of that attempt's tool."""
     if (threads := threads_of_attempt()) is None:
         return await asyncio.to_thread(function)
     return await _outcome_of(threads.submit(copy_context().run, function))
 
 
-async def await_call(outcome: Future[T], started: Future[None], interrupt: Callable[[], None] | None = None) -> T:
+async def await_call[T](outcome: Future[T], started: Future[None], interrupt: Callable[[], None] | None = None) -> T:
     """Wait for the code of a tool's call, which runs elsewhere. Its time limit counts from when it has ``started``.
 
     At that limit, ``interrupt`` is called to stop the code. Any other cancel lets it finish with a result.
@@ -304,7 +301,7 @@ async def await_call(outcome: Future[T], started: Future[None], interrupt: Calla
         raise
 
 
-async def _await_start(outcome: Future[T], started: Future[None]) -> None:
+async def _await_start[T](outcome: Future[T], started: Future[None]) -> None:
     """Wait for a call's code to start, with the attempt's time limit suspended. Raises ``NotStarted``."""
     running = _current_attempt.get()
     if running is None or not running.allowance or running.limit is None:
@@ -322,7 +319,7 @@ async def _await_start(outcome: Future[T], started: Future[None]) -> None:
     running.timeout.reschedule(asyncio.get_running_loop().time() + running.limit)
 
 
-async def _outcome_of(work: Future[T], interrupt: Callable[[], None] | None = None) -> T:
+async def _outcome_of[T](work: Future[T], interrupt: Callable[[], None] | None = None) -> T:
     """Wait for work in another thread, and return its result.
 
     A cancel withdraws work that has not started. Work that has started can't be stopped. An attempt that is followed
@@ -344,7 +341,7 @@ async def _outcome_of(work: Future[T], interrupt: Callable[[], None] | None = No
     return work.result()
 
 
-def _done(work: Future[T]) -> asyncio.Future[None]:
+def _done[T](work: Future[T]) -> asyncio.Future[None]:
     """A future of this event loop that ends when ``work`` does, and is only for waiting.
 
     ``wrap_future(work)`` would copy the work's error too, and asyncio warns of an error that is never retrieved.

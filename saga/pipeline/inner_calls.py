@@ -117,7 +117,7 @@ class OuterCall(OuterAttempt):
         try:
             with bound(outer_attempt, self):
                 yield
-        except (PartlyDone, StillPending):
+        except PartlyDone, StillPending:
             raise
         except Exception as error:
             # No retry can correct a declaration. But a request without a response still has to be watched for.

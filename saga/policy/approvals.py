@@ -180,7 +180,7 @@ class ApprovalManager:
         try:
             await notify(_notification(request), once_per=step.call.key)
             in_time = await wait_until(lambda: request.id in self._closed or stopped(), within=expires_in)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             # Closing the request makes the saga reject a late decision. Don't use ``finally``, which would also
             # run outside the workflow, when Python exits.
             self._close(request.id, ApprovalStatus.WITHDRAWN)
@@ -331,7 +331,7 @@ async def decide_approval(
     by: str,
     reason: str = "",
     digest: str | None = None,
-    signer: "AuditSigner | None" = None,
+    signer: AuditSigner | None = None,
 ) -> ClosedApproval:
     """Grant or refuse a request. If it was decided before, return that decision.
 

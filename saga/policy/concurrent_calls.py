@@ -27,8 +27,8 @@ class OverlappingCall:
         deferred: The call has ended only to be sent again after its approval, so it has not failed.
     """
 
-    earlier: list["OverlappingCall"]
-    later: list["OverlappingCall"] = field(default_factory=list)
+    earlier: list[OverlappingCall]
+    later: list[OverlappingCall] = field(default_factory=list)
     step: SagaStep | None = None
     ended: bool = False
     deferred: bool = False
@@ -50,12 +50,12 @@ class OverlappingCall:
         await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
         return all(call.has_succeeded for call in self._awaited())
 
-    def _awaited(self) -> list["OverlappingCall"]:
+    def _awaited(self) -> list[OverlappingCall]:
         """Return the overlapping calls that this irreversible call waits for."""
         overlapping = [*self.earlier, *self._independent_later_calls()]
         return [call for call in overlapping if not call.is_paused]
 
-    def _independent_later_calls(self) -> list["OverlappingCall"]:
+    def _independent_later_calls(self) -> list[OverlappingCall]:
         """Return the later calls that don't wait for this call themselves. Waiting for the rest would be a deadlock."""
         irreversible_tools = {
             call.step.tool.name for call in (self, *self.later) if call.step and call.step.irreversible

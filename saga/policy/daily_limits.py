@@ -45,7 +45,7 @@ class LimitReserved(FrozenModel):
 
 
 @contextmanager
-def _reservation_of(call: StepContext, args: ReserveLimit) -> Generator["LimitReservation"]:
+def _reservation_of(call: StepContext, args: ReserveLimit) -> Generator[LimitReservation]:
     """Yield a step's reservation, and raise the database's errors as those of a provider."""
     from countermand.saga.records.reservations import LimitReservation  # noqa: PLC0415 - SQLAlchemy is slow to import
 

@@ -40,7 +40,7 @@ class StepExpense(Money):
     key: str = ""
     is_delivery: bool = False
 
-    def renamed(self, new_names: Mapping[str, str]) -> "StepExpense":
+    def renamed(self, new_names: Mapping[str, str]) -> StepExpense:
         """Return the expense with its tool's current name."""
         return self.model_copy(update={"tool": new_names.get(self.tool, self.tool)})
 
@@ -92,11 +92,11 @@ class InheritedSpending(FrozenModel):
         """The tool of each call."""
         return [tool for tool, _ in self.calls]
 
-    def plus(self, later: "InheritedSpending") -> "InheritedSpending":
+    def plus(self, later: InheritedSpending) -> InheritedSpending:
         """Return the calls of both."""
         return InheritedSpending(calls=self.calls + later.calls, spent=self.spent + later.spent)
 
-    def renamed(self, new_names: Mapping[str, str]) -> "InheritedSpending":
+    def renamed(self, new_names: Mapping[str, str]) -> InheritedSpending:
         """Return the same calls under the current names of their tools."""
         calls = tuple((new_names.get(tool, tool), purchase) for tool, purchase in self.calls)
         return InheritedSpending(calls=calls, spent=tuple(expense.renamed(new_names) for expense in self.spent))
@@ -375,7 +375,7 @@ class SessionPolicyState(StoredModel):
     owned: tuple[str, ...] = ()
     passages: tuple[SourcedText, ...] = ()
 
-    def merged(self, later: "SessionPolicyState") -> "SessionPolicyState":
+    def merged(self, later: SessionPolicyState) -> SessionPolicyState:
         """Return the union of two states."""
         # Duplicates are removed with dicts, not sets: the result of a workflow must not depend on hashes.
         return SessionPolicyState(
@@ -386,7 +386,7 @@ class SessionPolicyState(StoredModel):
             passages=newest((*self.passages, *later.passages)) if later.passages else self.passages,
         )
 
-    def without_undone(self, report: SagaReport) -> "SessionPolicyState":
+    def without_undone(self, report: SagaReport) -> SessionPolicyState:
         """Stop counting the calls that a saga has undone since its run, as in a revocation."""
         undone = {step.key for step in report.steps if step.has_no_effect}
         undone -= {residual.key for residual in report.residuals}

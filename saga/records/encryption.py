@@ -8,7 +8,7 @@ A record has two encrypted parts: its list item, which lists show, and its body,
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from pydantic import BaseModel
 from temporalio.api.common.v1 import Payloads
@@ -17,8 +17,6 @@ from temporalio.converter import PayloadCodec
 
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
-
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 _MAX_BYTES = 2**29
 """A record has all arguments and results of a saga. Both databases hold values of up to 1 GB."""
@@ -66,13 +64,17 @@ async def seal_all(client: Client, values: Mapping[StorageLocation, BaseModel]) 
     return stored
 
 
-async def unseal(client: Client, stored: bytes, location: StorageLocation, model: type[ModelT]) -> ModelT:
+async def unseal[ModelT: BaseModel](
+    client: Client, stored: bytes, location: StorageLocation, model: type[ModelT]
+) -> ModelT:
     """Reverse ``seal``. Raises ``AuditError`` if the value was changed or moved, or needs another key."""
     (value,) = await unseal_all(client, {location: stored}, model)
     return value
 
 
-async def unseal_all(client: Client, stored: Mapping[StorageLocation, bytes], model: type[ModelT]) -> list[ModelT]:
+async def unseal_all[ModelT: BaseModel](
+    client: Client, stored: Mapping[StorageLocation, bytes], model: type[ModelT]
+) -> list[ModelT]:
     """Reverse ``seal_all``. Raises as ``unseal``."""
     envelope = envelope_of(client)
     codec = _users_codec(client)

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from sqlalchemy import Connection, Engine, delete, text
 from temporalio.client import Client, Interceptor
@@ -21,8 +20,6 @@ from countermand.saga.audit.database import NamespaceRow
 from countermand.saga.audit.watermarks import WatermarkStore, WriteCount
 from countermand.saga.model.errors import AuditLogRewound, NoDatabase
 from countermand.saga.storage.database import reading, writing
-
-T = TypeVar("T")
 
 # As text, because SQLAlchemy has a separate upsert for each dialect.
 _LOCK_NAMESPACE = text(
@@ -54,15 +51,15 @@ class SharedDatabase(Interceptor):
     _readers: ThreadPoolExecutor = field(default_factory=partial(ThreadPoolExecutor, 4, "countermand-read"))
     _writer: ThreadPoolExecutor = field(default_factory=partial(ThreadPoolExecutor, 1, "countermand-write"))
 
-    async def read(self, query: Callable[[Connection], T]) -> T:
+    async def read[T](self, query: Callable[[Connection], T]) -> T:
         """Run a function on one snapshot of the database."""
         return await asyncio.wrap_future(self._readers.submit(self._read, query))
 
-    async def write(self, change: Callable[[Connection], T]) -> T:
+    async def write[T](self, change: Callable[[Connection], T]) -> T:
         """Run a function while no other ``write`` of the namespace runs. It may commit after a cancellation."""
         return await asyncio.wrap_future(self._writer.submit(self._write, change))
 
-    async def write_between_appends(self, change: Callable[[Connection], T]) -> T:
+    async def write_between_appends[T](self, change: Callable[[Connection], T]) -> T:
         """Like ``write``, but no saga's record is written meanwhile either. This holds up the audit log."""
         return await asyncio.wrap_future(self._writer.submit(self._write, change, exclusive=True))
 
@@ -79,13 +76,13 @@ class SharedDatabase(Interceptor):
 
         await asyncio.to_thread(end)
 
-    def _read(self, query: Callable[[Connection], T]) -> T:
+    def _read[T](self, query: Callable[[Connection], T]) -> T:
         with reading(self.engine()) as connection:
             if self.watermarks:
                 self.watermarks.check(connection)
             return query(connection)
 
-    def _write(self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
+    def _write[T](self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
         with writing(self.engine(), exclusive=exclusive) as connection:
             if self.watermarks is None:
                 self._lock_namespace(connection)

@@ -15,7 +15,7 @@ that a list reads little more than the rows that it returns.
 import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVarTuple
+from typing import NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
 from sqlalchemy.orm import InstrumentedAttribute, aliased
@@ -42,9 +42,6 @@ from countermand.saga.records.claims import OncePerClaim, restore_claim
 from countermand.saga.records.jobs import mark_outdated
 from countermand.saga.records.search import SagaFilters, SagaQuery
 from countermand.saga.records.timestamps import microseconds
-
-ColumnsT = TypeVarTuple("ColumnsT")
-
 
 _COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
 
@@ -81,7 +78,7 @@ class _RecordColumns(NamedTuple):
     failed_tool: str
 
     @property
-    def counted_as(self) -> "_CountKey":
+    def counted_as(self) -> _CountKey:
         return _CountKey(self.tenant, self.started // HOUR, self.state, self.failed_tool)
 
 
@@ -104,7 +101,7 @@ class SagaRecordWrite(NamedTuple):
     claims: tuple[OncePerClaim, ...]
 
     @classmethod
-    def write_all(cls, records: Mapping[int, "SagaRecordWrite"], connection: Connection) -> dict[int, SagaRecordDigest]:
+    def write_all(cls, records: Mapping[int, SagaRecordWrite], connection: Connection) -> dict[int, SagaRecordDigest]:
         """Add versions of different sagas to their records. Returns the digest that the receipt at each leaf must sign.
 
         The number of statements does not grow with the number of sagas, except for claims and for later versions.
@@ -386,7 +383,7 @@ def open_holders_of(lock_digests: Collection[str]) -> Select[str]:
     return select(LockRow.workflow).where(LockRow.lock.in_(lock_digests), is_granted, is_own_workflow, ~has_record)
 
 
-def _filtered(
+def _filtered[*ColumnsT](
     query: Select[*ColumnsT], scope: Scope | None, filters: SagaFilters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
     """Add the filters to a query, in such a way that the database starts from the most selective index.

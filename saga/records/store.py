@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import NamedTuple, TypeVarTuple, override
 
 from cachetools import LRUCache
 from sqlalchemy import Connection, Engine, Row, Select, func, select
@@ -23,7 +23,6 @@ from temporalio import activity
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
-from typing_extensions import override
 
 from countermand.saga.audit.chain import AuditReceipt
 from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, WordIndexRow
@@ -63,7 +62,6 @@ from countermand.saga.records.statements import SagaRecordWrite, owned_by
 from countermand.saga.records.timestamps import EPOCH, microseconds
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
-T = TypeVar("T")
 ColumnsT = TypeVarTuple("ColumnsT")
 
 _log = masking_logger(__name__)
@@ -453,7 +451,7 @@ class SagaRecordStore(ClosedSagaStore):
             items[record] = of_run.model_copy(update=latest | of_row)
         return list(items.values())
 
-    async def _read(self, query: Callable[[Connection], T], *, default: T) -> T:
+    async def _read[T](self, query: Callable[[Connection], T], *, default: T) -> T:
         """Run a function on one snapshot, in a thread. Returns ``default`` if the database does not exist yet."""
 
         def read() -> T:

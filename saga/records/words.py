@@ -16,7 +16,7 @@ import secrets
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple, Self, TypeAlias
+from typing import NamedTuple, Self
 
 from pydantic import Field
 from sqlalchemy import Connection, Row, delete, func, insert, select, update
@@ -76,7 +76,7 @@ class WordKey(FrozenModel):
         return {int.from_bytes(hmac.digest(secret, word.encode(), "sha256")[:8], signed=True) for word in words}
 
 
-UnindexedVersion: TypeAlias = Row[int, bytes, bytes, str, str | None, str, str]
+type UnindexedVersion = Row[int, bytes, bytes, str, str | None, str, str]
 """A version's leaf, its encrypted list item and body, and its record's tenant, user, saga and execution."""
 
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Collection
 from dataclasses import replace
 from datetime import timedelta
-from typing import TypeVar
 
 from temporalio.client import Client, WorkflowExecutionDescription
 
@@ -23,8 +22,6 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, SagaOptions
 from countermand.saga.recovery.send import after_first_round, locate_resumed, start_segment
 from countermand.saga.recovery.stuck import why_stuck
-
-T = TypeVar("T")
 
 _WORKER_WITHIN = timedelta(seconds=15)
 """How long a revocation may wait for a worker before its caller gets an error."""
@@ -61,7 +58,7 @@ async def _start_revocation(client: Client, ledger: Ledger, why: RevocationTrigg
     return await start_segment(client, ledger.segments, revoked.handover(await ledger.options(client, SagaOptions())))
 
 
-async def unless_stuck(client: Client, workflow_id: str, waiting: Awaitable[T], consequence: str) -> T:
+async def unless_stuck[T](client: Client, workflow_id: str, waiting: Awaitable[T], consequence: str) -> T:
     """Wait for a workflow. If no worker can run it, raise ``CountermandError`` with the ``consequence`` of that."""
     result = asyncio.ensure_future(waiting)
     try:

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from operator import not_
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 from pydantic import Field
 from temporalio import activity, workflow
@@ -55,8 +55,6 @@ from countermand.saga.revocation.selection import (
     SelectionCursor,
     SelectionPage,
 )
-
-T = TypeVar("T")
 
 VALID_FOR = timedelta(days=1)
 """How long a preview, or a job that was stopped, waits for its confirmation."""
@@ -173,12 +171,12 @@ class PreviewedSaga(FrozenModel):
         restores_something = any(step.values for step in self.preview.steps)
         return self.saga.showed_no_change and self.preview.is_fine and not restores_something
 
-    def with_repeats(self, skipped: Sequence["PreviewedSaga"]) -> Self:
+    def with_repeats(self, skipped: Sequence[PreviewedSaga]) -> Self:
         """A copy with those of some later sagas that rely on this one, although they have changed nothing."""
         repeats = [later.saga for later in skipped if not set(self.changes).isdisjoint(later.uses)]
         return self.model_copy(update={"repeats": tuple(repeats)})
 
-    def must_follow(self, newer: "PreviewedSaga") -> bool:
+    def must_follow(self, newer: PreviewedSaga) -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
         is_unclear = any(step.may_depend_on_others for step in self.preview.steps) and not self._has_locks_like(newer)
         if is_unclear or self.preview.prospect is not ExpectedOutcome.UNDO:
@@ -190,7 +188,7 @@ class PreviewedSaga(FrozenModel):
         # Two sagas that only use the same object are independent.
         return not set(self.uses).isdisjoint(newer.changes)
 
-    def _has_locks_like(self, other: "PreviewedSaga") -> bool:
+    def _has_locks_like(self, other: PreviewedSaga) -> bool:
         """Whether all undos of two sagas have the same lock templates, so that different locks mean different objects.
 
         With ``cart:{principal.user}`` throughout, Ada's orders can't affect Bob's. But a bulk update that locks
@@ -396,7 +394,7 @@ class RevocationJob:
             workers = await _read(_COUNT_WORKERS, [], int)
             self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER * max(workers, 1))
 
-    async def _in_slot(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _in_slot[T](self, work: Callable[[], Awaitable[T]]) -> T:
         async with self._slots:
             return await work()
 
@@ -471,7 +469,7 @@ def _failure_of(error: ActivityError) -> str:
     return for_developer("its provider is unavailable, or its tool is gone", as_one_line(str(cause)))
 
 
-async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:
+async def _read[T](name: str, args: Sequence[object], result_type: type[T]) -> T:
     """Run an activity that only reads. If that keeps failing, as for a record that was edited, the job fails."""
     return await workflow.execute_activity(
         name, args=args, result_type=result_type, start_to_close_timeout=CALL_TIMEOUT, retry_policy=_READ_RETRIES

@@ -113,7 +113,7 @@ class StepPreview(FrozenModel):
         """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
         return f"{self.title}: {_FOR_CUSTOMER[self.prospect]}"
 
-    def after_undo(self, *, has_succeeded: bool) -> "StepPreview":
+    def after_undo(self, *, has_succeeded: bool) -> StepPreview:
         """A copy with the result of its undo. An undo that can't find its effect proves nothing."""
         has_no_result = self.prospect in {ExpectedOutcome.IRREVERSIBLE, ExpectedOutcome.NOT_FOUND}
         return self if has_no_result else self.model_copy(update={"is_undone": has_succeeded})
@@ -177,14 +177,14 @@ class SagaPreview(FrozenModel):
             return step.prospect
         return "undone" if step.is_undone else "not_undone"
 
-    def after_job(self, state: SagaState | None, remaining: Collection[int]) -> "SagaPreview":
+    def after_job(self, state: SagaState | None, remaining: Collection[int]) -> SagaPreview:
         """A copy with the result of its revocation, if it had one. ``remaining`` has the steps that are not undone."""
         if state is None:
             return self
         steps = [step.after_undo(has_succeeded=step.no not in remaining) for step in self.steps]
         return self.model_copy(update={"state": state, "steps": tuple(steps)})
 
-    def for_customer(self) -> "SagaPreview":
+    def for_customer(self) -> SagaPreview:
         """A copy without other people's values, and without the text of errors."""
         steps = [step.model_copy(update={"values": (), "note": without_detail(step.note)}) for step in self.steps]
         return self.model_copy(update={"steps": tuple(steps)})
@@ -220,7 +220,7 @@ class RevocationTotals(FrozenModel):
         """The money, for people."""
         return [in_major_units(amount, currency) for currency, amount in sorted(self.money.items()) if amount]
 
-    def plus(self, saga: SagaPreview) -> "RevocationTotals":
+    def plus(self, saga: SagaPreview) -> RevocationTotals:
         """The totals with one more saga."""
         money = Counter(self.money)
         # The step that was left may be the payment.

@@ -8,7 +8,7 @@ Nothing here outlasts a transaction, so PgBouncer may give each transaction anot
 """
 
 import time
-from typing import Any, TypeVar
+from typing import Any, override
 
 import psycopg
 from psycopg.abc import PQGen
@@ -16,9 +16,6 @@ from psycopg.errors import ReadOnlySqlTransaction
 from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import InvalidatePoolError
-from typing_extensions import override
-
-T = TypeVar("T")
 
 # In seconds.
 _CONNECT_TIMEOUT = 10
@@ -50,7 +47,7 @@ class _ConnectionWithTimeout(psycopg.Connection):
         self._timeout = _RESPONSE_TIMEOUT
 
     @override
-    def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
+    def wait[T](self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
         """Run one exchange with the server. Every statement, fetch, commit and rollback passes through here."""
         try:
             return super().wait(_with_timeout(gen, self._timeout), *args, **kwargs)
@@ -59,7 +56,7 @@ class _ConnectionWithTimeout(psycopg.Connection):
             raise psycopg.OperationalError(f"the server has not responded for {self._timeout} s") from None
 
 
-def _with_timeout(exchange: PQGen[T], seconds: float) -> PQGen[T]:
+def _with_timeout[T](exchange: PQGen[T], seconds: float) -> PQGen[T]:
     """Drive an exchange, and raise ``TimeoutError`` once its socket has been idle for this long.
 
     psycopg resumes a generator whenever its socket is ready, and otherwise ten times a second.

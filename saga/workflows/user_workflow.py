@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import cast
 
+from pydantic import BaseModel
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
@@ -18,7 +19,7 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import OPTIONS
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport, SagaState
-from countermand.saga.model.tool_spec import ArgsT, DeclaredTool, ResultT
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaOptions
 from countermand.saga.model.workflow_helpers import workflow_logger
@@ -44,7 +45,7 @@ class WorkflowSaga:
         self.principal = principal
         self._calls = calls
 
-    async def run(
+    async def run[ArgsT: BaseModel, ResultT: BaseModel](
         self,
         tool: DeclaredTool[ArgsT, ResultT],
         args: ArgsT | JsonObject,

@@ -38,7 +38,7 @@ class Target:
 def _as_value(text: str) -> JsonValue:
     try:
         return well_formed_texts(json.loads(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

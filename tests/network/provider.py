@@ -13,8 +13,7 @@ from collections import defaultdict
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-from typing_extensions import override
+from typing import override
 
 CHARGES = defaultdict[str, set[str]](set)
 """The ids, by order."""

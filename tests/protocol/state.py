@@ -131,7 +131,7 @@ class State(NamedTuple):
     overtaken: bool = False
 
     @classmethod
-    def initial(cls, tools: tuple[Tool, ...], faults: int) -> "State":
+    def initial(cls, tools: tuple[Tool, ...], faults: int) -> State:
         """A saga that has not called anything."""
         run = Run("open", (Step(),) * len(tools))
         return cls(tools, faults, saga=run, history=run, effects=(Effect(),) * len(tools))

@@ -106,7 +106,7 @@ class Commands:
         return await self._start("-m", "countermand", *arguments)
 
     @asynccontextmanager
-    async def in_terminal(self, *arguments: str) -> AsyncGenerator["Terminal"]:
+    async def in_terminal(self, *arguments: str) -> AsyncGenerator[Terminal]:
         """Run a command in a new terminal; it is killed if it is still running afterwards."""
         program = (self.python, "-m", "countermand", *arguments)
         process = await self._start("-c", _IN_TERMINAL, *program)

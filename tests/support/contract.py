@@ -9,10 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, override
 
 from pydantic import BaseModel
-from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
@@ -20,9 +19,6 @@ from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from tests.support.finishing import finish_call, poll
 from tests.support.keys import step_context
-
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
 class Happened(NamedTuple):
@@ -92,7 +88,7 @@ class Finding(FrozenModel):
         return f"tool {self.tool!r} breaks the rule {self.rule.value!r}: {self.seen}"
 
 
-async def check_tool(
+async def check_tool[ArgsT: BaseModel, ResultT: BaseModel](
     tool: DeclaredTool[ArgsT, ResultT], sample: Callable[[], Awaitable[ArgsT]], downstream: Downstream
 ) -> list[Finding]:
     """Call a tool in every way a saga may call it, and compare with the downstream's ledger.
@@ -124,7 +120,7 @@ async def check_tool(
 
 
 @dataclass
-class _Case(Generic[ArgsT, ResultT]):
+class _Case[ArgsT: BaseModel, ResultT: BaseModel]:
     """One step, and the state of the downstream before it."""
 
     tool: ToolSpec[ArgsT, ResultT]
@@ -185,7 +181,7 @@ class _Case(Generic[ArgsT, ResultT]):
             self.find(Rule.DO_AFTER_UNDO, f"the call took effect: {_shown(late)}")
 
 
-async def _read(case: _Case[ArgsT, ResultT]) -> None:
+async def _read[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     await case.forward()
     if effects := await case.new():
         case.find(Rule.READ_ONLY, f"it had {_shown(effects)}")
@@ -193,7 +189,7 @@ async def _read(case: _Case[ArgsT, ResultT]) -> None:
         case.find(Rule.READ_ONLY, "the downstream's state changed")
 
 
-async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
+async def _duplicate_forward[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     result = await case.forward()
     effects = await case.new()
     if not effects:
@@ -210,7 +206,9 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
         case.find(Rule.PROBE_LANDED, f"the call returned {result!r}, the probe {probed.answer}, {probed.result!r}")
 
 
-async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -> None:
+async def _check_key[ArgsT: BaseModel, ResultT: BaseModel](
+    case: _Case[ArgsT, ResultT], effects: Sequence[Happened]
+) -> None:
     key = case.call().key
     if minted := [effect for effect in effects if effect.key is None or not of_same_step(effect.key, key)]:
         case.find(Rule.USES_KEY, f"call.key was {key!r}, the downstream got {_shown(minted)}")
@@ -224,7 +222,7 @@ async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -
         case.find(Rule.DUPLICATE_FORWARD, f"the second attempt had {_shown(again)}")
 
 
-async def _probe_before(case: _Case[ArgsT, ResultT]) -> None:
+async def _probe_before[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     probed = await case.probe()
     if probed.answer is ProbeAnswer.LANDED:
         case.find(Rule.PROBE_NOT_LANDED, f"the probe returned {probed.answer}, {probed.result!r}")
@@ -232,7 +230,7 @@ async def _probe_before(case: _Case[ArgsT, ResultT]) -> None:
         case.find(Rule.READ_ONLY, f"its probe had {_shown(effects)}")
 
 
-async def _outage(case: _Case[ArgsT, ResultT]) -> None:
+async def _outage[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     outage = case.downstream.outage()
     if outage is None:
         return
@@ -246,17 +244,19 @@ async def _outage(case: _Case[ArgsT, ResultT]) -> None:
         case.find(Rule.PROBE_UNKNOWN, f"the probe returned {probed.answer}")
 
 
-async def _undone(case: _Case[ArgsT, ResultT]) -> None:
+async def _undone[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     await _check_undo(case, await case.forward())
 
 
-async def _undone_without_result(case: _Case[ArgsT, ResultT]) -> None:
+async def _undone_without_result[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     """The call landed, but its outcome is unknown to the saga."""
     await case.forward()
     await _check_undo(case, None)
 
 
-async def _check_undo(case: _Case[ArgsT, ResultT], result: ResultT | None) -> None:
+async def _check_undo[ArgsT: BaseModel, ResultT: BaseModel](
+    case: _Case[ArgsT, ResultT], result: ResultT | None
+) -> None:
     given = "with the result" if result is not None else "without the result"
     await case.new()
     undone = await case.undo(result)
@@ -272,7 +272,7 @@ async def _check_undo(case: _Case[ArgsT, ResultT], result: ResultT | None) -> No
     await case.check_refused()
 
 
-async def _undo_before_do(case: _Case[ArgsT, ResultT]) -> None:
+async def _undo_before_do[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     undone = await case.undo(None)
     if (effects := await case.new()) or undone.effective:
         case.find(Rule.UNDO_BEFORE_DO, f"it reported effective={undone.effective} and had {_shown(effects)}")
@@ -280,7 +280,7 @@ async def _undo_before_do(case: _Case[ArgsT, ResultT]) -> None:
     await (case.check_refused() if case.tool.fenced else _lands_late(case, undone))
 
 
-async def _lands_late(case: _Case[ArgsT, ResultT], first: UndoResult) -> None:
+async def _lands_late[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT], first: UndoResult) -> None:
     """The provider may accept a call after its undo; the second check then has to remove it."""
     with suppress(ToolError):
         await case.forward()
@@ -289,7 +289,7 @@ async def _lands_late(case: _Case[ArgsT, ResultT], first: UndoResult) -> None:
         case.find(Rule.SECOND_CHECK, f"before the call {case.before!r}, after the second undo {after!r}")
 
 
-async def _another_party(case: _Case[ArgsT, ResultT]) -> None:
+async def _another_party[ArgsT: BaseModel, ResultT: BaseModel](case: _Case[ArgsT, ResultT]) -> None:
     """Somebody else made the same call, and this step's call never arrived."""
     await _Case(case.tool, case.args, case.downstream).forward()
     await case.begin()

@@ -2,20 +2,21 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+
+from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, StepContext
 from countermand.testing.servers import DEADLINE
-
-T = TypeVar("T")
 
 _PAUSE = 0.25
 
 
-async def finish_call(tool: ToolSpec[ArgsT, ResultT], call: StepContext, args: ArgsT) -> ResultT:
+async def finish_call[ArgsT: BaseModel, ResultT: BaseModel](
+    tool: ToolSpec[ArgsT, ResultT], call: StepContext, args: ArgsT
+) -> ResultT:
     """Make a call, and return its result once it has one. Raises ``ToolError``."""
 
     async def check(reference: str | None) -> ResultT | None:
@@ -31,7 +32,7 @@ async def finish_call(tool: ToolSpec[ArgsT, ResultT], call: StepContext, args: A
     return await poll(check)
 
 
-async def poll(check: Callable[[str | None], Awaitable[T | None]]) -> T:
+async def poll[T](check: Callable[[str | None], Awaitable[T | None]]) -> T:
     """Call a function, with the reference of its last ``Pending``, until it returns a value."""
     reference = None
     for _ in range(int(DEADLINE / _PAUSE)):

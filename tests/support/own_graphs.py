@@ -6,7 +6,7 @@ import os
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, override
 
 from langchain.agents import create_agent
 from langchain_core.language_models import BaseChatModel
@@ -16,7 +16,6 @@ from langchain_core.tools import ToolException
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand import Countermand, compensable
 from countermand.saga.audit.keys import create_development_key

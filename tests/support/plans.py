@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import override
 
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 from temporalio import workflow
 from temporalio.client import Client
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.worker import ReplayerConfig, WorkerConfig
-from typing_extensions import override
 
 from countermand import CountermandPlugin, FrozenModel, Policy, Principal, SagaReport, SagaRolledBack, ToolUnavailable
 from countermand.saga import SagaOptions, served_tools, workflow_saga

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from typing import Any, cast
+from typing import Any, cast, override
 
 import boto3
 import httpx
@@ -12,7 +12,6 @@ import requests
 import stripe
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from typing_extensions import override
 
 NO_ANSWER = 0
 """In place of a status: the provider closes the connection."""

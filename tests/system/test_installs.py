@@ -42,8 +42,8 @@ def environment(tmp_path: Path) -> Generator[Environment]:
 def test_the_base_install_is_small(wheel: Path) -> None:
     added = resolve("langchain", str(wheel)).keys() - resolve("langchain").keys()
 
-    # Three of them come anyway: markdown-it-py with rich, and ormsgpack and zstandard with LangGraph.
-    assert len(DIRECT) <= 25
+    # Two of them come anyway: markdown-it-py with rich, and ormsgpack with LangGraph.
+    assert len(DIRECT) <= 24
     assert len(added) <= 32, sorted(added)
 
 

@@ -19,7 +19,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import wraps
-from typing import Any, NoReturn, Self, TypeVar, cast
+from typing import Any, NoReturn, Self, cast
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from pydantic import JsonValue
@@ -36,8 +36,6 @@ from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.adapters.saga_tool import block_scope, reading_for_saga
 from countermand.tools.callbacks import Function
 from countermand.tools.results import held_result
-
-T = TypeVar("T")
 
 UndoContextKeys = tuple[ContextVar[Any] | str, ...]
 """The context variables, and the names in a ``configurable``, whose values a saga records."""
@@ -187,12 +185,12 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
     )
 
 
-def _optional_in_call_context(function: Callable[..., Awaitable[T]] | None) -> Callable[..., Awaitable[T]] | None:
+def _optional_in_call_context[T](function: Callable[..., Awaitable[T]] | None) -> Callable[..., Awaitable[T]] | None:
     """Like ``_in_call_context``, for a function that a tool may lack."""
     return _in_call_context(function) if function else None
 
 
-def _keeping_refusal(read: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _keeping_refusal[T](read: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     """Wrap the read before a call. If it refuses, the tool's code never runs, so the caller gets the read's error."""
 
     @wraps(read)
@@ -208,7 +206,7 @@ def _keeping_refusal(read: Callable[..., Awaitable[T]]) -> Callable[..., Awaitab
     return run
 
 
-def _as_running_undo(undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _as_running_undo[T](undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     """Wrap an undo, so that it may call declared tools."""
 
     @wraps(undo)
@@ -219,7 +217,7 @@ def _as_running_undo(undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitab
     return run
 
 
-def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _in_call_context[T](function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     """Wrap one of a tool's functions, so that it runs with the context of the call that it is about."""
 
     @wraps(function)

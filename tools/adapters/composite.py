@@ -9,14 +9,13 @@ steps too: a list of unpaid orders would otherwise have lost those that the code
 
 from collections.abc import Awaitable, Sequence
 from contextlib import AbstractContextManager
-from typing import Annotated, Any, Protocol, Self, cast
+from typing import Annotated, Any, Protocol, Self, cast, override
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema
-from typing_extensions import override
 
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool_descriptor import ToolDescriptor
@@ -33,7 +32,7 @@ class _CompositeScope(Protocol):
     """What a composite tool needs of the run or block around it."""
 
     def composite_call(
-        self, tool: "CompositeTool", args: JsonObject, call_id: str | None, run_id: UUID
+        self, tool: CompositeTool, args: JsonObject, call_id: str | None, run_id: UUID
     ) -> AbstractContextManager[None]: ...
 
 

@@ -13,22 +13,20 @@ stages apart, which only private methods allow::
 Any release of LangChain may change these methods. ``check_supported`` tries them when the first tool is declared.
 """
 
-import inspect
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
 from functools import cache, cached_property
 from importlib.metadata import version
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, cast, override
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import Field, SkipValidation
-from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.tools.callbacks import Function, hints_of
+from countermand.tools.callbacks import Function, hints_of, signature_of
 
 
 class WrappingTool(BaseTool):
@@ -121,7 +119,7 @@ def start(
 
     # As LangChain does, pass the config and the run manager only if the method asks for them.
     extras: dict[str, object] = {name: config for name, hint in hints_of(method).items() if hint is RunnableConfig}
-    if "run_manager" in inspect.signature(method).parameters:
+    if "run_manager" in signature_of(method).parameters:
         extras["run_manager"] = run_manager
 
     if isinstance(tool, SimpleTool):

@@ -7,14 +7,13 @@ resolve within the schema, or to a meta-schema. Patterns are ECMA-262 with the `
 import json
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Annotated, NamedTuple, NoReturn, override
 from urllib.parse import quote
 
 from jsonschema_rs import ReferencingError, ValidationError, ValidationErrorKind, validator_for
 from pydantic import AfterValidator, JsonValue, RootModel
 from pydantic_core import InitErrorDetails, PydanticCustomError
 from pydantic_core import ValidationError as PydanticValidationError
-from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.ids import KEY, is_key
@@ -78,7 +77,7 @@ def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
     return ModelArgs
 
 
-def compile_validator(schema: JsonObject, of: str) -> "Validator":
+def compile_validator(schema: JsonObject, of: str) -> Validator:
     """Compile a schema; ``of`` names it in errors.
 
     Raises:
@@ -96,7 +95,7 @@ def compile_validator(schema: JsonObject, of: str) -> "Validator":
         raise ToolDeclarationError(f"{of}: invalid schema at {where}: {_shortened(error.message)}") from error
 
 
-def check_args(validator: "Validator", value: JsonObject) -> JsonObject:
+def check_args(validator: Validator, value: JsonObject) -> JsonObject:
     """Validate a call's arguments against their schema.
 
     Raises:

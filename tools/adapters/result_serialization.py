@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from types import NoneType
-from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints, override
 
 from langchain_core.documents import Document
 from langchain_core.load import Serializable
@@ -34,7 +34,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Command, Send
 from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
 from pydantic_core import to_json
-from typing_extensions import is_typeddict, override
+from typing_extensions import is_typeddict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
@@ -155,7 +155,7 @@ class AnyResultSerializer(ResultSerializer):
             # LangGraph has other formats for bare bytes and None. In a list, every value is packed in the same way.
             _, packed = JsonPlusSerializer().dumps_typed([value])
             classes = {_name_of(returned): returned for returned in _classes_in(value)}
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
         self._classes = self._classes | classes
         return [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
@@ -350,5 +350,5 @@ def as_json(value: object) -> JsonValue:
                 return ascii(value)
             return {str(name): as_json(inner) for name, inner in cast("dict[object, object]", value).items()}
         return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ascii(cast("object", value))

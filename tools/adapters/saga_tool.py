@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Annotated, Any, Protocol, cast
+from typing import Annotated, Any, Protocol, cast, override
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.messages import ToolMessage
@@ -25,7 +25,6 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool, ToolException
 from langgraph.types import Command
 from pydantic import Field, GetPydanticSchema
-from typing_extensions import override
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import NoTransaction, ToolRefused
@@ -50,7 +49,7 @@ from countermand.tools.adapters.internals import (
 )
 from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.call import Call, defaults_of
-from countermand.tools.callbacks import Function, call_function, hints_of
+from countermand.tools.callbacks import Function, call_function, hints_of, signature_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
@@ -105,7 +104,7 @@ class SagaToolDefinition:
         """How its results are recorded and restored."""
         return self.classifier.results
 
-    def has_functions_of(self, other: "SagaToolDefinition") -> bool:
+    def has_functions_of(self, other: SagaToolDefinition) -> bool:
         """Whether both were declared with the same options, and so with the very same undo and probe.
 
         A saga knows a tool only by its name. So it accepts two tools of one name only if they share these functions.
@@ -120,7 +119,7 @@ class SagaToolDefinition:
 class ToolInvocation:
     """A call with valid arguments, which has not run yet. ``call_id`` is set if a model made it."""
 
-    tool: "SagaTool"
+    tool: SagaTool
     arguments: Mapping[str, object]
     call_id: str | None
     config: RunnableConfig
@@ -162,7 +161,7 @@ class TransactionScope(Protocol):
     """The block or graph run around a call."""
 
     @property
-    def outer(self) -> Sequence["TransactionScope"]:
+    def outer(self) -> Sequence[TransactionScope]:
         """The scopes that this scope is nested in."""
         ...
 
@@ -287,7 +286,7 @@ class SagaTool(WrappingTool):
     def _bind(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[dict[str, Any], RunnableConfig | None]:
         """Turn the arguments of a plain call into LangChain's input and config. Raises ``TypeError`` as Python does."""
         code = code_of(self.wrapped)
-        parameters = inspect.signature(code).parameters
+        parameters = signature_of(code).parameters
         accepted = {*self.args, *injected_names(self)}
         if not parameters.keys() >= self.args.keys():
             # Code that takes ``**kwargs`` has its parameters only in the tool's schema, where any text can be a name.

@@ -47,7 +47,7 @@ from countermand.tools.adapters.saga_tool import (
     run_detached,
 )
 from countermand.tools.call import Call, arguments_of, call_of
-from countermand.tools.callbacks import Function, call_function, hints_of
+from countermand.tools.callbacks import Function, call_function, hints_of, signature_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration, complete
 from countermand.tools.options import AllOptions, check_options
@@ -129,7 +129,7 @@ def _may_be_text(annotation: object) -> bool:
 
 def _check_is_not_method(tool: BaseTool) -> None:
     """Reject a decorator on a method in a class body, where ``self`` would be an argument of the tool."""
-    first_parameter = next(iter(inspect.signature(code_of(tool)).parameters), None)
+    first_parameter = next(iter(signature_of(code_of(tool)).parameters), None)
     if first_parameter == "self":
         raise ToolDeclarationError(
             f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
@@ -158,7 +158,7 @@ def _step_parameters(
 ) -> InjectedStepParameters:
     """Find the parameters that the step fills: an idempotency key by its name, a ``StepContext`` by its type."""
     # The code's parameters count too, because a custom ``args_schema`` may leave out what the model must not pass.
-    names = {*argument_names, *inspect.signature(code_of(tool)).parameters}
+    names = {*argument_names, *signature_of(code_of(tool)).parameters}
     return InjectedStepParameters(
         keys=frozenset(name for name in names if is_key(name)),
         contexts=frozenset(name for name in names if hints.get(name) is StepContext),
@@ -276,7 +276,7 @@ def _filled_by_graph(tool: BaseTool, *, with_defaults: bool = False) -> list[str
     injected = injected_names(tool)
 
     names: list[str] = []
-    for name, parameter in inspect.signature(code).parameters.items():
+    for name, parameter in signature_of(code).parameters.items():
         is_config = hints.get(name) is RunnableConfig
         is_needed = with_defaults or parameter.default is parameter.empty
         # An injected idempotency key is filled by the step.

@@ -304,7 +304,7 @@ class _UpdateRestorer:
 
     async def _change(
         self, step: StepContext, args: BaseModel, snapshot: ObjectSnapshot, current: JsonObject | None
-    ) -> "_ObjectChange":
+    ) -> _ObjectChange:
         """What a call has changed. Without a value from right after the call, infer that from the ``current`` one."""
         before = snapshot.before
         if snapshot.has_after:
@@ -328,7 +328,7 @@ class _UpdateRestorer:
         self,
         step: StepContext,
         call: Call,
-        change: "_ObjectChange",
+        change: _ObjectChange,
         current: JsonObject,
     ) -> None:
         """Restore each value that is still the call's. Then raise ``UndoConflict`` for the others."""
@@ -354,7 +354,7 @@ class _UpdateRestorer:
         raise UndoConflict(f"somebody else may have changed {conflict.names}", conflict)
 
     async def _restore(
-        self, call: Call, change: "_ObjectChange", fields: Sequence[FieldChange], current: JsonObject
+        self, call: Call, change: _ObjectChange, fields: Sequence[FieldChange], current: JsonObject
     ) -> None:
         """Write the old values of these fields, and read them back."""
         if not fields:
@@ -372,7 +372,7 @@ class _UpdateRestorer:
                 await self._set(call.with_value(None, observed.version), patch)
         await self._verify(call, fields)
 
-    async def _undo_creation(self, step: StepContext, call: Call, change: "_ObjectChange", current: JsonObject) -> None:
+    async def _undo_creation(self, step: StepContext, call: Call, change: _ObjectChange, current: JsonObject) -> None:
         """Delete the object that the call has created, unless somebody has changed it since."""
         is_known = bool(change.ours) and not _why_in_doubt(step)
         check_untouched(step, change.ours if is_known else None, current)
@@ -385,7 +385,7 @@ class _UpdateRestorer:
             raise ToolRefused("the provider has accepted the deletion, but the object still exists")
 
     async def _undo_deletion(
-        self, step: StepContext, call: Call, change: "_ObjectChange", current: JsonObject | None
+        self, step: StepContext, call: Call, change: _ObjectChange, current: JsonObject | None
     ) -> None:
         """Create the object again, if the call was meant to delete it and has done so. Otherwise it is a conflict."""
         old = change.old or {}

@@ -177,7 +177,7 @@ def _shared_entries(python: Path, busybox: Path) -> bytes:
         _entry(Path("/inside.py"), _PROGRAM, (_AS_ACCOUNT + INSIDE).encode()),
     ]
     if python != program:
-        # A job starts "python3", which is usually a link to a program such as python3.11.
+        # A job starts "python3", which is usually a link to a program such as python3.14.
         entries.append(_entry(python, _LINK, str(program).encode()))
     return b"".join(entries)
 

@@ -144,5 +144,5 @@ def _as_json(value: object) -> JsonValue:
     """A script's value as JSON; as text if it has no such form."""
     try:
         return _JSON.validate_json(json.dumps(value, allow_nan=False))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return repr(value)

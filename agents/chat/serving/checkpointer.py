@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, Self, cast, override
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -34,7 +34,6 @@ from langgraph.checkpoint.base import (
     DeltaChannelHistory,
     get_checkpoint_id,
 )
-from typing_extensions import override
 
 from countermand.agents.chat.session_state import turn_id_of
 from countermand.agents.langgraph.calls.scope import CallScope
@@ -318,7 +317,7 @@ class _TurnLineage(FrozenModel):
     def of(cls, saved: CheckpointTuple) -> Self:
         return cls.model_validate_json(saved.metadata.get(_LINEAGE, "{}"))
 
-    def continued_at(self, start: RunStartPoint) -> "_TurnLineage":
+    def continued_at(self, start: RunStartPoint) -> _TurnLineage:
         between = range(self.turn_no + 1, start.turn_no)
         undone = [turn_no for turn_no in between if turn_id_of(start.thread, turn_no) not in start.unresolved_sagas]
         return _TurnLineage(turn_no=start.turn_no, skipped=(*self.skipped, *undone))
@@ -336,9 +335,7 @@ class TurnCheckpointer(ThreadedCheckpointer):
         head: The id of the checkpoint that the run starts from, and later of the last one that it has written.
     """
 
-    def __init__(
-        self, store: "BaseCheckpointSaver[Any]", start: RunStartPoint, barrier: CheckpointWriteBarrier
-    ) -> None:
+    def __init__(self, store: BaseCheckpointSaver[Any], start: RunStartPoint, barrier: CheckpointWriteBarrier) -> None:
         super().__init__(serde=store.serde)
         self.head = start.checkpoint_id
         self._store = store
@@ -638,7 +635,7 @@ class BufferedTurnCheckpointer(TurnCheckpointer):
             asyncio.get_running_loop().run_in_executor(None, flush)
 
 
-def last_checkpoint(store: "BaseCheckpointSaver[Any]", thread: str, turn: str) -> str:
+def last_checkpoint(store: BaseCheckpointSaver[Any], thread: str, turn: str) -> str:
     """Return the id of the last checkpoint that a turn has written; empty if there is none. This call blocks."""
     outermost_graph: RunnableConfig = {"configurable": {"thread_id": thread, "checkpoint_ns": ""}}
     found = list(store.list(outermost_graph, filter={TURN: turn}, limit=1))

@@ -2,14 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import override
 
 from opentelemetry import trace
 from temporalio import activity
 from temporalio.client import Client, WorkflowQueryRejectedError
 from temporalio.common import Priority, QueryRejectCondition, WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
-from typing_extensions import override
 
 from countermand.agents.chat.session_state import TurnRequest
 from countermand.agents.chat.turn_io import TurnInput
@@ -23,8 +22,6 @@ from countermand.saga.model.reports import ReplacedCall, RollbackCause, SagaRepo
 from countermand.saga.model.types import JsonObject
 from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.workflows.messages import ApplicationSagaInput, ClientDecision, ModelDecision, TransactionResult
-
-T = TypeVar("T")
 
 
 class DeferredSaga:
@@ -121,7 +118,7 @@ class DeferredSagaClient(SagaClient):
         return self.ended
 
     @override
-    async def _request(self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
+    async def _request[T](self, send: Callable[[SagaWorkflowHandle], Awaitable[T]]) -> T:
         async def start_and_send(workflow: SagaWorkflowHandle) -> T:
             if self.ended is None:
                 await self._saga.start_for_run(await self._engine.client())

@@ -10,9 +10,6 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from contextvars import Context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _THREADS = 2_000
 """Two threads for each run: a sync node holds one while it waits for a model, and its checkpoints need another."""
@@ -30,11 +27,11 @@ class GraphEventLoop:
         """Stop the loop."""
         self._loop.call_soon_threadsafe(self._loop.stop)
 
-    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
         """Start a coroutine on the loop, from any thread."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    async def run(
+    async def run[T](
         self, work: Coroutine[object, object, T], context: Context, on_cancel: Callable[[], None] = lambda: None
     ) -> asyncio.Task[T]:
         """Run a coroutine on the loop with these context variables, and return its task once that has ended.

@@ -10,12 +10,11 @@ from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, override
 
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
-from typing_extensions import override
 
 from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
@@ -40,8 +39,6 @@ if TYPE_CHECKING:
     from countermand.agents.langgraph.options import TransactionOptions
     from countermand.agents.langgraph.transaction.transaction import TransactionFactory
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class HostedGraph:
@@ -52,8 +49,8 @@ class HostedGraph:
         loop: If an async factory has built the graph, the event loop to which the graph's clients are bound.
     """
 
-    graph: "AnyGraph"
-    begin: "TransactionFactory | None" = None
+    graph: AnyGraph
+    begin: TransactionFactory | None = None
     loop: GraphEventLoop | None = None
 
 
@@ -129,7 +126,7 @@ class GraphHost:
         steps, tools = await read_steps(activity.client(), request.report)
         return await render(build_notice(request, steps, tools), wrapping.options.notice if wrapping else None)
 
-    def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
+    def _runner(self, name: str, lease: timedelta) -> GraphRunner:
         """Return the runner of a graph. The first turn that needs the graph starts the runner."""
         workers = self._workers
         if workers is None:
@@ -144,13 +141,13 @@ class GraphHost:
             workers.runners[graph_id] = self._start_runner(workers, hosted, lease)
         return workers.runners[graph_id]
 
-    def _start_runner(self, workers: "_SharedWorkerState", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
+    def _start_runner(self, workers: _SharedWorkerState, hosted: HostedGraph, lease: timedelta) -> GraphRunner:
         from countermand.agents.chat.serving.graph_runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
 
         begin = hosted.begin or self._default_begin(workers, lease)
         return GraphRunner(hosted.graph, begin, self._conversations, self._feed, workers.context, loop=hosted.loop)
 
-    def _default_begin(self, workers: "_SharedWorkerState", lease: timedelta) -> "TransactionFactory":
+    def _default_begin(self, workers: _SharedWorkerState, lease: timedelta) -> TransactionFactory:
         """Return the function that begins transactions for a graph that belongs to no ``Countermand``."""
         from countermand.agents.langgraph.transaction.transaction import Transaction  # noqa: PLC0415 - as above
 
@@ -161,7 +158,7 @@ class GraphHost:
         engine.prices = self.prices
         engine.checkpoints = self._conversations.checkpointer
 
-        def begin(options: "TransactionOptions") -> Transaction:
+        def begin(options: TransactionOptions) -> Transaction:
             return Transaction(engine, options, lease=lease, resume_within=lease)
 
         return begin
@@ -183,7 +180,7 @@ class _WorkerEngine(TransactionEngine):
         return self._client
 
     @override
-    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
         future = super().submit(work)
         self._submitted.add(future)
         future.add_done_callback(self._submitted.discard)
@@ -209,7 +206,7 @@ class _SharedWorkerState:
     context: Context
     count: int = 0
     engine: _WorkerEngine | None = None
-    runners: "dict[int, GraphRunner]" = field(default_factory=lambda: {})  # noqa: PIE807 - typed
+    runners: dict[int, GraphRunner] = field(default_factory=lambda: {})  # noqa: PIE807 - typed
 
     async def close(self) -> None:
         if self.engine is not None:

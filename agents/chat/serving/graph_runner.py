@@ -19,7 +19,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Any, cast
+from typing import Any, cast, override
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AnyMessage
@@ -33,7 +33,6 @@ from langgraph.store.base import Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
-from typing_extensions import override
 
 from countermand.agents.chat.runtime_context import context_for, with_line_values
 from countermand.agents.chat.serving.checkpointer import (
@@ -170,7 +169,7 @@ class _EmptyStore(InMemoryStore):
         return self.batch(ops)
 
 
-def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
+def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> BaseCheckpointSaver[Any]:
     """The graph's own checkpointer, or Countermand's if the graph has none or only one in memory."""
     own = cast("Any", graph).checkpointer
     if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):

@@ -1,11 +1,10 @@
 """Converts between a conversation and a graph's state: builds the graph's input, and extracts its output."""
 
-import inspect
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeAlias, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
 from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 from langgraph.graph import START, MessagesState, StateGraph
@@ -26,8 +25,9 @@ from countermand.saga.model.masking import masked_json
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.serialization import MAX_DEPTH, map_texts, violation, well_formed, well_formed_texts
 from countermand.saga.model.types import JsonObject
+from countermand.tools.callbacks import signature_of
 
-ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
+type ChatGraph = CompiledStateGraph[Any, Any, Any, Any]
 
 _MESSAGES_BYTES = 300_000
 _VALUES_BYTES = 100_000
@@ -188,7 +188,7 @@ def _input_for(graph: Any) -> Callable[[MessagesState], object]:  # noqa: ANN401
     # An entrypoint is a graph whose only node runs the decorated function.
     node = next(iter(graph.nodes.values())).bound
     function = node.func or node.afunc
-    parameter, *injected = inspect.signature(function).parameters
+    parameter, *injected = signature_of(function).parameters
     if "previous" in injected:
         raise CountermandError(
             "a served entrypoint does not get 'previous': take the conversation as list[AnyMessage], or serve a "

@@ -11,13 +11,12 @@ Nothing that a model writes within a tool is shown: a tool may ask about data th
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Any, cast
+from typing import Any, cast, override
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
-from typing_extensions import override
 
 from countermand.tools.adapters.saga_tool import TASK
 

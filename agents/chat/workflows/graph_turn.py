@@ -20,13 +20,12 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 from pydantic import JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError
-from typing_extensions import override
 
 from countermand.agents.chat.line_waits import THE_MODEL, BatchLineWait, report_waits, wait_of
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, notice_for, without_answer

@@ -30,7 +30,7 @@ from countermand.saga.pipeline.pipeline import AttemptRequest, ToolOperation
 from countermand.saga.pipeline.spans import as_current
 from countermand.tools.adapters.saga_tool import ToolInvocation
 
-_running_reads: ContextVar[tuple["LocalRead", ...]] = ContextVar("running_reads", default=())
+_running_reads: ContextVar[tuple[LocalRead, ...]] = ContextVar("running_reads", default=())
 
 
 def record_possible_effect() -> None:

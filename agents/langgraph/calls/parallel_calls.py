@@ -69,7 +69,7 @@ class ParallelCall:
         """Whether its effect can't be undone, and comes at once. A call in the outbox waits for the commit."""
         return self.tool is not None and self.tool.effect is EffectKind.IRREVERSIBLE and not self.tool.outbox
 
-    def is_declared_after(self, other: "ParallelCall") -> bool:
+    def is_declared_after(self, other: ParallelCall) -> bool:
         """Whether this call's tool names the other call's tool in ``after``, or in ``paid_by`` as its payment.
 
         Two calls of one tool never follow each other in this way, or each would need the other.
@@ -78,7 +78,7 @@ class ParallelCall:
             return False
         return other.name in {*self.tool.after, self.tool.paid_by}
 
-    def needs(self, other: "ParallelCall") -> bool:
+    def needs(self, other: ParallelCall) -> bool:
         """Whether this call may run only if the other one has succeeded."""
         if self.is_declared_after(other):
             return True

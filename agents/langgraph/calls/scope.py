@@ -113,7 +113,7 @@ class CallScope:
 
     def nested(
         self, options: TransactionOptions, tasks: Mapping[str, TaskContext] | None = None, *, in_graph: bool = False
-    ) -> "CallScope":
+    ) -> CallScope:
         """A scope within this one. Raises ``CountermandError`` if its options don't fit the saga."""
         transaction = self.transaction
         try:
@@ -130,7 +130,7 @@ class CallScope:
         inner.calling_task = self.calling_task
         return inner
 
-    def for_subagent(self, options: TransactionOptions, config: RunnableConfig) -> "CallScope":
+    def for_subagent(self, options: TransactionOptions, config: RunnableConfig) -> CallScope:
         """The scope of a wrapped graph that a task runs. Raises as ``nested`` does."""
         inner = self.nested(options, in_graph=True)
         inner.calling_task = self.task(config)
@@ -354,7 +354,7 @@ class CallScope:
             try:
                 transaction.apply_options()
                 principal = source(get_runtime()) if callable(source) else source
-            except (AttributeError, LookupError, TypeError):
+            except AttributeError, LookupError, TypeError:
                 if get_runtime().context is not None:
                     raise
                 # The function's graph was run without a context, and so acts for the saga's principal.

@@ -52,7 +52,7 @@ class TaskContext:
     resumable_id: str | None = None
     only_call: str | None = None
     messages: Sequence[object] = ()
-    outer: "TaskContext | None" = None
+    outer: TaskContext | None = None
     is_tool_node: bool = False
     node: str = ""
     passes_on_channels: bool = False
@@ -68,7 +68,7 @@ class TaskContext:
         """Whether this execution, or one around it, has failed. LangGraph lets the ``@task``s of such code run on."""
         return self.has_failed or (self.outer is not None and self.outer.is_left_over)
 
-    def lineage(self) -> list["TaskContext"]:
+    def lineage(self) -> list[TaskContext]:
         """This execution, and those around it."""
         if self.outer is None:
             return [self]

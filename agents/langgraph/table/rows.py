@@ -249,7 +249,7 @@ class CallRecord(BaseModel):
         """Whether some messages have this call's result or refusal."""
         return any(isinstance(message, ToolMessage) and message.tool_call_id in self.call_ids for message in messages)
 
-    def differences(self, other: "CallRecord") -> set[str]:
+    def differences(self, other: CallRecord) -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
         names = self.digests.values.keys() | other.digests.values.keys()
         return {name for name in names if self.digests.values.get(name) != other.digests.values.get(name)}

@@ -10,10 +10,9 @@
 The application's checkpointer is not changed: the run gets this proxy in its config.
 """
 
-import inspect
 from collections.abc import Collection, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, override
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -23,12 +22,12 @@ from langgraph.checkpoint.base import (
     CheckpointMetadata,
     CheckpointTuple,
 )
-from typing_extensions import override
 
 from countermand.agents.langgraph.internals import without_partial_output
 from countermand.agents.langgraph.threads.subgraph_memory import SubgraphNotices
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
+from countermand.tools.callbacks import signature_of
 
 _Writes = Sequence[tuple[str, Any]]
 
@@ -46,7 +45,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     def __init__(
         self,
-        saver: "BaseCheckpointSaver[Any]",
+        saver: BaseCheckpointSaver[Any],
         transaction: Transaction,
         sync_state: EngineWork[None],
         loaded: CheckpointTuple | None = None,
@@ -65,7 +64,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
         return getattr(self._saver, name)
 
     @override
-    def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "GuardedCheckpointer":
+    def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> GuardedCheckpointer:
         # The loaded checkpoint is left out, because it was deserialized without these types.
         return GuardedCheckpointer(self._saver.with_allowlist(extra_allowlist), self._transaction, self._sync_state)
 
@@ -122,11 +121,11 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @cached_property
     def _takes_task_path(self) -> bool:
-        return "task_path" in inspect.signature(self._saver.put_writes).parameters
+        return "task_path" in signature_of(self._saver.put_writes).parameters
 
     @cached_property
     def _atakes_task_path(self) -> bool:
-        return "task_path" in inspect.signature(self._saver.aput_writes).parameters
+        return "task_path" in signature_of(self._saver.aput_writes).parameters
 
     @property
     def _must_sync(self) -> bool:

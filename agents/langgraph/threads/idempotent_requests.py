@@ -70,7 +70,7 @@ class RunArguments:
     config: RunnableConfig
     context: object
     output_keys: str | Sequence[str]
-    results: "RunResultSerializer"
+    results: RunResultSerializer
     is_streamed: bool
 
 

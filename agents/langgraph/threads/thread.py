@@ -301,7 +301,7 @@ class GraphThread:
         return {"configurable": self.settings | at.get("configurable", {})}
 
     @property
-    def saver(self) -> "BaseCheckpointSaver[Any]":
+    def saver(self) -> BaseCheckpointSaver[Any]:
         """The thread's checkpointer."""
         return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
 
@@ -485,7 +485,7 @@ class GraphThread:
         messages: Any = cast("dict[str, object]", given).get("messages") if isinstance(given, dict) else None
         try:
             first, *_ = convert_to_messages(messages if isinstance(messages, list) else [messages])
-        except (ValueError, NotImplementedError):
+        except ValueError, NotImplementedError:
             # The input has no messages.
             return False
         if not isinstance(first, ToolMessage):

@@ -87,7 +87,7 @@ def _series_of(child: ChildTaskId) -> int:
 class _NumberedSubgraph(NamedTuple):
     """The number of a subgraph, and the children of the task that runs it."""
 
-    among: "ChildTaskNumbering"
+    among: ChildTaskNumbering
     number: int
 
 

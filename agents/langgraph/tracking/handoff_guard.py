@@ -50,7 +50,7 @@ class _ParentCommandExit(NamedTuple):
     signal: ParentCommand
 
     @property
-    def command(self) -> "Command[Any]":
+    def command(self) -> Command[Any]:
         return self.signal.args[0]
 
 
@@ -65,7 +65,7 @@ class _GraphHandoffs:
     """
 
     exits: list[_ParentCommandExit] = field(default_factory=list[_ParentCommandExit])
-    commands: "dict[str | None, Command[Any]]" = field(default_factory=dict[str | None, Any])
+    commands: dict[str | None, Command[Any]] = field(default_factory=dict[str | None, Any])
     call_ids: set[str | None] = field(default_factory=set[str | None])
 
 
@@ -188,20 +188,20 @@ def is_handoff_back(message: ToolMessage) -> bool:
     return "__is_handoff_back" in message.response_metadata
 
 
-def _is_for_parent(output: object) -> "TypeGuard[Command[Any]]":
+def _is_for_parent(output: object) -> TypeGuard[Command[Any]]:
     return isinstance(output, Command) and output.graph == Command.PARENT
 
 
-def _targets(command: "Command[Any]") -> list[Any]:
+def _targets(command: Command[Any]) -> list[Any]:
     return [*command.goto] if isinstance(command.goto, list | tuple) else [command.goto]
 
 
-def _nodes(command: "Command[Any]") -> set[str]:
+def _nodes(command: Command[Any]) -> set[str]:
     """The names of the nodes that a command goes to."""
     return {target.node if isinstance(target, Send) else target for target in _targets(command)}
 
 
-def _only_sends(command: "Command[Any]") -> bool:
+def _only_sends(command: Command[Any]) -> bool:
     targets = _targets(command)
     return bool(targets) and all(isinstance(target, Send) for target in targets) and not command.update
 

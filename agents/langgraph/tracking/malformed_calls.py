@@ -184,7 +184,7 @@ def _is_complete(text: str) -> bool:
     try:
         # Models write line breaks into strings, and LangChain accepts that.
         json.loads(text, strict=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

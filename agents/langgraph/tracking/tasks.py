@@ -16,14 +16,13 @@ attempt may keep running after it, or an enclosing task, fails or times out (``T
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast, override
 from uuid import UUID
 
 from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.types import Interrupt
-from typing_extensions import override
 
 from countermand.agents.langgraph.calls.parallel_calls import (
     ParallelCallStatus,

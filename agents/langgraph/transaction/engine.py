@@ -3,13 +3,12 @@
 import asyncio
 import uuid
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 from weakref import WeakSet
 
 from temporalio.client import Client
 from temporalio.client import Interceptor as ClientInterceptor
 from temporalio.worker import Interceptor, Worker
-from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.tool_activities import ResultBackupInterceptor, ToolActivities
 from countermand.saga.client.engine import ClientEngine

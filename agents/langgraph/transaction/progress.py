@@ -6,14 +6,11 @@ A request to the saga returns only when these are over, which can take minutes. 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
-
-T = TypeVar("T")
 
 _POLL_BACKOFF = Backoff(0.2, 1)
 """Seconds between two queries of the saga."""
@@ -36,7 +33,9 @@ class SagaProgress:
         """Start to send events, because somebody reads the stream."""
         self._is_enabled = True
 
-    async def show_during(self, request: Awaitable[T], caller: WaitingCaller, *, is_delayed: Callable[[], bool]) -> T:
+    async def show_during[T](
+        self, request: Awaitable[T], caller: WaitingCaller, *, is_delayed: Callable[[], bool]
+    ) -> T:
         """Wait for a request to the saga, and poll the saga whenever that request ``is_delayed``."""
         if not self._is_enabled:
             return await request

@@ -55,7 +55,7 @@ class OutcomeTexts(NamedTuple):
     details: str
 
 
-async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
+async def texts_of(transaction: Transaction, report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
     """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
     principal = transaction.saga_client.start.principal
     request = NoticeRequest(report=report, principal=principal, thread_id=transaction.threads.first_id, earlier=earlier)

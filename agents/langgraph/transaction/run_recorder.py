@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, cast, override
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -27,7 +27,6 @@ from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START
 from langgraph.types import Command, Interrupt, Send
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter, ValidationError
-from typing_extensions import override
 
 from countermand.agents.langgraph.approvals import ApprovalRequestRef, is_approval
 from countermand.agents.langgraph.internals import AnyGraph, names_interrupts
@@ -79,11 +78,11 @@ class RecordedError(FrozenModel):
     type: str
     message: str
     status: int | None = None
-    cause: "RecordedError | None" = None
+    cause: RecordedError | None = None
     unanswered: bool = False
 
     @classmethod
-    def of(cls, error: BaseException, already_handled: BaseException | None = None) -> "RecordedError":
+    def of(cls, error: BaseException, already_handled: BaseException | None = None) -> RecordedError:
         """Describe an exception. ``already_handled`` is the one that the caller was handling, which is no cause."""
         # The error, and what it wraps, down to the first exception that is no mere wrapper.
         chain: list[BaseException] = []
@@ -250,7 +249,7 @@ class RunRecorder(BaseCallbackHandler):
         if isinstance(error, Exception) and not isinstance(error, CountermandError | GraphBubbleUp):
             self.recorded.error = type(error).__name__
 
-    async def save(self, store: "BaseCheckpointSaver[Any]", application: str, thread: str) -> None:
+    async def save(self, store: BaseCheckpointSaver[Any], application: str, thread: str) -> None:
         """Add the run to the recording of a conversation. A second save of the same run replaces the first."""
         owner = _owner_id(self.recorded.principal)
         # With separate checkpointers, two tenants or applications may use the same thread id.
@@ -473,7 +472,7 @@ class _CallBeingRecorded(ToolInvocation):
         return returned[0]
 
 
-def read_conversation(store: "SqlCheckpointer", name: str) -> list[RecordedRun]:
+def read_conversation(store: SqlCheckpointer, name: str) -> list[RecordedRun]:
     """Read the runs of a thread's latest conversation; or, given a saga's id, of its conversation up to that saga.
 
     This call blocks. It returns no run if nothing was recorded under this name.
@@ -496,7 +495,7 @@ def read_conversation(store: "SqlCheckpointer", name: str) -> list[RecordedRun]:
     return runs
 
 
-def recordings_of(owner: Principal, store: "SqlCheckpointer") -> set[str]:
+def recordings_of(owner: Principal, store: SqlCheckpointer) -> set[str]:
     """Return the threads that have recorded runs of a user. This call blocks."""
     return store.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
 
@@ -528,7 +527,7 @@ def _question_in(value: JsonValue) -> RecordedQuestion | None:
             return RecordedQuestion(value=value)
 
 
-def _recorded_command(command: "Command[Any]") -> JsonValue:
+def _recorded_command(command: Command[Any]) -> JsonValue:
     """Where a command leads, and what it changes."""
     targets: Sequence[object] = [command.goto] if isinstance(command.goto, str | Send) else command.goto
     goto = [{each.node: _changes_in(each.arg)} if isinstance(each, Send) else each for each in targets]

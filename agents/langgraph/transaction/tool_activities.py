@@ -17,14 +17,13 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import get_type_hints
+from typing import get_type_hints, override
 
 from pydantic import BaseModel
 from temporalio import activity, workflow
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand.saga.client.loop_bridge import CallerJob, WaitingCaller
 from countermand.saga.execution.activities import activities_of, run_step
@@ -68,7 +67,7 @@ class AttemptDispatcher:
 
     def __init__(
         self,
-        activities: "ToolActivities",
+        activities: ToolActivities,
         definition: SagaToolDefinition,
         context: CapturedCallContext,
         caller: WaitingCaller,

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 from langgraph.config import get_stream_writer
 from langgraph.runtime import get_runtime
@@ -58,8 +58,6 @@ from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.workflows.messages import ApplicationSagaInput, PauseRequest, ResumeState
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import SagaToolDefinition
-
-ErrorT = TypeVar("ErrorT", bound=Exception)
 
 logger = logging.getLogger("countermand")
 
@@ -101,7 +99,7 @@ class TransactionFinished:
     paused: bool = False
     open_until: datetime | None = None
 
-    def note_on(self, error: ErrorT) -> ErrorT:
+    def note_on[ErrorT: Exception](self, error: ErrorT) -> ErrorT:
         """Add a note of what was undone to an error, and return that error."""
         saga_id = self.report.id if self.report else None
         error.add_note(f"Saga {saga_id}: {self.details}")

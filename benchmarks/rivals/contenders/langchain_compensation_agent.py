@@ -1,5 +1,5 @@
 # /// script
-# requires-python = ">=3.11"
+# requires-python = ">=3.14"
 # dependencies = ["langchain-compensation==0.5.8", "langchain==1.2.13", "langgraph-checkpoint-sqlite==3.1.1"]
 # [tool.uv]
 # exclude-newer = "2026-12-17T00:00:00Z" # pins what these depend on
@@ -37,7 +37,7 @@ class ScriptedModel(BaseChatModel):
     def _llm_type(self) -> str:
         return "scripted"
 
-    def bind_tools(self, _tools: object, **_options: object) -> "ScriptedModel":
+    def bind_tools(self, _tools: object, **_options: object) -> ScriptedModel:
         """Accept the tools: the script knows them."""
         return self
 

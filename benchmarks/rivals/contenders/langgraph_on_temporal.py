@@ -1,5 +1,5 @@
 # /// script
-# requires-python = ">=3.11"
+# requires-python = ">=3.14"
 # dependencies = ["temporalio-langgraph==0.1.0", "temporalio==1.35.0", "langgraph==1.2.24"]
 # [tool.uv]
 # exclude-newer = "2026-12-17T00:00:00Z" # pins what these depend on
@@ -70,7 +70,7 @@ class PlaceOrder:
         steps = asyncio.create_task(graph("steps").compile().ainvoke({"order": order, "made": 0}))
         try:
             await asyncio.shield(steps)
-        except (ActivityError, asyncio.CancelledError):
+        except ActivityError, asyncio.CancelledError:
             # Without keys, an undo would miss a call that is still on its way.
             await workflow.wait([steps])
             await graph("undos").compile().ainvoke({"order": order, "made": 0})

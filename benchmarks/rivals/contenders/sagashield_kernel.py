@@ -1,5 +1,5 @@
 # /// script
-# requires-python = ">=3.11"
+# requires-python = ">=3.14"
 # dependencies = ["sagashield==0.2.0"]
 # [tool.uv]
 # exclude-newer = "2026-12-17T00:00:00Z" # pins what these depend on

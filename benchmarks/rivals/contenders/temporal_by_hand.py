@@ -1,5 +1,5 @@
 # /// script
-# requires-python = ">=3.11"
+# requires-python = ">=3.14"
 # dependencies = ["temporalio==1.35.0"]
 # [tool.uv]
 # exclude-newer = "2026-12-17T00:00:00Z" # pins what these depend on
@@ -62,7 +62,7 @@ class PlaceOrder:
                     call_step, args=[step, order], start_to_close_timeout=TIMEOUT, retry_policy=RETRIES
                 )
                 await asyncio.shield(begun[step])
-        except (ActivityError, asyncio.CancelledError):
+        except ActivityError, asyncio.CancelledError:
             # Without keys, an undo would miss a call that is still on its way.
             await workflow.wait(list(begun.values()))
             for step in reversed(begun):

@@ -42,8 +42,8 @@ _PROJECT = "langgraph.json"
 class LoadedApplication(NamedTuple):
     """What a command has loaded: an application, the graph that was named, if any, and that graph's name."""
 
-    sagas: "Countermand"
-    graph: "ChatGraph | None"
+    sagas: Countermand
+    graph: ChatGraph | None
     name: str
 
 
@@ -202,7 +202,7 @@ def choose_application(name: str) -> LoadedApplication:
         raise CommandError(str(error), USAGE) from error
 
 
-def application_of_settings() -> "Countermand":
+def application_of_settings() -> Countermand:
     """The application that has the tools and the task queue of the settings."""
     from countermand.application.client import Countermand  # noqa: PLC0415 - it loads LangGraph
 

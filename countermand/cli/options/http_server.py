@@ -6,11 +6,10 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, override
 
 import uvicorn
 from cyclopts import Parameter
-from typing_extensions import override
 
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import CommandError
@@ -117,7 +116,7 @@ def listen(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((address[0], port, *address[2:]))
         listener.listen(512)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         listener.close()
         raise
     return listener

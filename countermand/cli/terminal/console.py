@@ -4,20 +4,17 @@ Much of what a command prints comes from models and providers. An escape sequenc
 or overwrite the amount in a request for approval. So the consoles here print control characters as visible escapes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
 import sys
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, override
 
 from cyclopts import Parameter
 from rich.cells import cell_len
 from rich.console import Console
 from rich.segment import Segment
-from typing_extensions import override
 
 from countermand.cli.terminal.interruption import read_answer
 
@@ -93,8 +90,6 @@ MAX_LINE = 800
 
 HINT_AFTER = 5.0
 """Seconds for which a command waits before it says what it may be waiting for."""
-
-ResultT = TypeVar("ResultT")
 
 
 class CommandError(Exception):
@@ -270,7 +265,7 @@ def _escape(match: re.Match[str]) -> str:
 # Hints for a command that waits, most likely because no worker is running.
 
 
-async def with_hint(console: Console, hint: str, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+async def with_hint[ResultT](console: Console, hint: str, work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Await the work; show the hint if it takes long."""
     working = asyncio.create_task(work)
     await asyncio.wait({working}, timeout=HINT_AFTER)

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack, closing
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from countermand.cli.terminal.signals import on_signals
 
@@ -22,8 +22,6 @@ _WAKE_EVERY = 0.2
 
 at_exit = ExitStack()
 """What is closed after the command: its process ends without Python's exit hooks."""
-
-ResultT = TypeVar("ResultT")
 
 
 class _ReceivedSignals:
@@ -103,13 +101,13 @@ def read_answer(prompt: str = "") -> str:
         return ""
 
 
-def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run[ResultT](work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a command's coroutine; see ``run_in``."""
     with asyncio.Runner() as runner:
         return run_in(runner, work)
 
 
-def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run_in[ResultT](runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine; a signal cancels it.
 
     Raises:
@@ -148,7 +146,7 @@ async def wait_for_signal() -> None:
     await serve_until_stopped(asyncio.Event().wait())
 
 
-async def _cancellable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+async def _cancellable[ResultT](work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Await ``work``, and meanwhile let the signal handler cancel this task."""
     task = running_task()
     loop = asyncio.get_running_loop()

@@ -7,14 +7,13 @@ import re
 import sys
 import threading
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Buffer, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from errno import EIO
 from io import BufferedWriter, FileIO, TextIOWrapper
 from pathlib import Path
-
-from typing_extensions import Buffer, override
+from typing import override
 
 from countermand.cli.terminal.console import USAGE, CommandError, visible
 from countermand.saga.model.masking import masked_for_log

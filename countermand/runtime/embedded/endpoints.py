@@ -162,7 +162,7 @@ def supervisor_pid(folder: Path) -> int | None:
     """The process id of the folder's supervisor, or None if none runs; 0 while it is starting."""
     try:
         lock = (folder / "supervisor.lock").open()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     # The file remains when a supervisor is killed, but its lock does not. So test the lock, and not the file's content.
     with lock:

@@ -151,7 +151,7 @@ def _version(path: Path, pattern: str) -> tuple[int, int] | None:
         output = subprocess.check_output(  # noqa: S603 - the user's own program
             [path, "--version"], stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, errors="replace", timeout=60
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     match = re.search(pattern, output)
     return (int(match[1]), int(match[2])) if match else None

@@ -222,7 +222,7 @@ class ServerPorts(FrozenModel):
     redis: int = Field(default=0, ge=0, le=65535)
     world: int = Field(default=0, ge=0, le=65535)
 
-    def with_free_ports(self) -> "ServerPorts":
+    def with_free_ports(self) -> ServerPorts:
         """The ports with every 0 replaced by a free port.
 
         Raises:
@@ -232,7 +232,7 @@ class ServerPorts(FrozenModel):
             return ports
 
     @contextmanager
-    def reserved(self) -> Generator["ServerPorts"]:
+    def reserved(self) -> Generator[ServerPorts]:
         """Choose free ports like ``with_free_ports``, and keep other programs from getting them meanwhile."""
         self._check_distinct()
         with ExitStack() as held:

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Mapping
+from typing import override
 
 import mcp_types
 import uvicorn
@@ -13,7 +14,6 @@ from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
 from fastmcp.tools.base import ToolResult
 from starlette.middleware import Middleware as HttpMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
-from typing_extensions import override
 
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import Principal

@@ -1,9 +1,8 @@
 """The handlers for the page's actions: messages, edits, approvals, residuals, batches and simulated faults."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, override
 
 from pydantic import Field, JsonValue, StrictBool, StringConstraints
-from typing_extensions import override
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.state import outcomes_to_retry

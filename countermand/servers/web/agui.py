@@ -258,7 +258,7 @@ def _attachment(source: PartSource) -> JsonObject:
     try:
         name = f"attachment{mimetypes.guess_extension(source.mime_type.partition(';')[0]) or ''}"
         return file_block(name, b64decode(source.value, validate=True))
-    except (CountermandError, ValueError):
+    except CountermandError, ValueError:
         raise _InvalidRunInput(
             f"a message's file of the type {source.mime_type!r} can't be read: send a common type, in base64"
         ) from None

@@ -3,14 +3,13 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Annotated, TypeVar
+from typing import Annotated, override
 
 from pydantic import AfterValidator, BaseModel, Field, JsonValue, TypeAdapter
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Message
-from typing_extensions import override
 
 from countermand.agents.chat.client import ownership_of_conversation
 from countermand.agents.chat.session_state import parse_turn_id
@@ -24,8 +23,6 @@ from countermand.servers.access.failures import EXPECTED, response_to
 from countermand.servers.access.users import Permission, RequestDenied
 from countermand.servers.web.sign_in import user_of
 from countermand.servers.web.site import RequestContext, SiteContext
-
-InputT = TypeVar("InputT", bound=BaseModel)
 
 MAX_BYTES = 2**20
 """The size of a request's body, unless its endpoint sets another."""
@@ -140,7 +137,7 @@ def public(address: str, respond: Callable[[SiteContext, Request], Awaitable[Res
     return HttpEndpoint(address, None, respond)
 
 
-def guarded(
+def guarded[InputT: BaseModel](
     address: str,
     permission: Permission,
     model: type[InputT],
@@ -178,7 +175,7 @@ def key_of(call: RequestContext, default: str | None = None) -> str | None:
     return None if key is None else _KEY.validate_python(key)
 
 
-async def _read(request: Request, model: type[InputT]) -> InputT:
+async def _read[InputT: BaseModel](request: Request, model: type[InputT]) -> InputT:
     """Validate a request's input: the JSON body of a POST, or else the parameters in its query and its path."""
     if request.method != "POST":
         return model.model_validate({**request.query_params, **request.path_params})

@@ -10,7 +10,7 @@ import math
 import re
 import time
 from contextlib import suppress
-from typing import Literal, TypeVar
+from typing import Literal
 
 from joserfc import jwt
 from joserfc.errors import JoseError
@@ -25,8 +25,6 @@ from countermand.servers.access.failures import response_to
 from countermand.servers.access.oidc import IdentityProvider, SignInAttempt
 from countermand.servers.access.users import AuthenticatedUser, NotFound, NotSignedIn, RequestDenied, token_hash
 from countermand.servers.web.site import SiteContext
-
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 CALLBACK = "/auth/callback"
 SESSION_SECONDS = 8 * 3600
@@ -197,7 +195,7 @@ def _signed(site: SiteContext, value: BaseModel, seconds: int) -> str:
     return jwt.encode({"alg": "HS256"}, claims, _key(site, type(value)))
 
 
-def _verified(site: SiteContext, cookie: str, model: type[ModelT]) -> ModelT | None:
+def _verified[ModelT: BaseModel](site: SiteContext, cookie: str, model: type[ModelT]) -> ModelT | None:
     """Return the value in a cookie from ``_signed``; None if the cookie is missing, forged or expired."""
     with suppress(JoseError, ValueError, TypeError):
         claims = jwt.decode(cookie, _key(site, model), algorithms=["HS256"]).claims

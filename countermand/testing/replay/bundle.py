@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import Annotated, Literal, Self, TypeVar, cast
+from typing import Annotated, Literal, Self, cast
 
 from langchain_core.messages import ToolMessage
 from pydantic import AfterValidator, Field, JsonValue
@@ -26,8 +26,6 @@ from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, Js
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.tools.adapters.result_serialization import UntypedResult
 
-T = TypeVar("T")
-
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
     "Card numbers, keys of known formats, and secrets under their usual names are masked. Personal data is not."
@@ -45,7 +43,7 @@ class BundleInvalid(CountermandError):
     """A file is not a bundle that can be run; the message names the file and the reason, in one line."""
 
 
-def _check_value(value: T) -> T:
+def _check_value[T](value: T) -> T:
     """Reject what a saga would refuse: a value that JSON can't carry exactly, or that is nested too deeply."""
     if why := violation(cast("JsonValue", value)):
         raise ValueError(why)
@@ -56,7 +54,7 @@ def _check_response(call: RecordedModelCall) -> RecordedModelCall:
     if call.error is None:
         try:
             response = GeneratedValueMap().apply_to_response(cast("JsonObject", call.answer))
-        except (ValueError, TypeError, LookupError, AttributeError):
+        except ValueError, TypeError, LookupError, AttributeError:
             raise ValueError("neither an answer of a model nor an error") from None
         _check_value(response.usage_metadata)
     return call
@@ -68,12 +66,12 @@ def _check_result(call: RecordedToolCall) -> RecordedToolCall:
             ToolMessage.model_validate(call.message | {"tool_call_id": ""})
         elif call.error is None:
             load(UntypedResult, call.result or {})
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         raise ValueError("neither a result of a tool nor an error") from None
     return call
 
 
-def _check_lookup(lookup: "BundledLookup") -> "BundledLookup":
+def _check_lookup(lookup: BundledLookup) -> BundledLookup:
     if (lookup.kind, lookup.price, lookup.error) == ("price", None, None):
         raise ValueError("neither a price nor an error")
     return lookup

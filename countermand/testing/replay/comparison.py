@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import chain
 from operator import eq
-from typing import TypeVar
 
 from pydantic import JsonValue
 
@@ -25,8 +24,6 @@ from countermand.testing.recorded_responses import CallNotRecorded
 from countermand.testing.replay.bundle import BundledMessage, BundledStep, ReplayBundle
 from countermand.testing.replay.player import ToolResultPlayer
 from countermand.testing.replay.report import Finding, diff_of, lines_of
-
-T = TypeVar("T")
 
 _Call = BundledStep | RecordedToolCall
 
@@ -146,7 +143,7 @@ class MessageComparison:
         def is_same(old: BundledStep, new: BundledStep) -> bool:
             return self._is_same_call(old, new) and (old.outcome, old.undo) == (new.outcome, new.undo)
 
-        is_in_order = self.player.has_parallel_writes or all(map(is_same, then, now))
+        is_in_order = self.player.has_parallel_writes or all(map(is_same, then, now, strict=False))
         if any(_unmatched(then, now, is_same)) or not is_in_order:
             yield Finding(problem="the steps differ", diff=diff_of([*map(line_of, then)], [*map(line_of, now)]))
         yield from _different("the saga has another ending", _endings_of(self.then), _endings_of(self.now), eq)
@@ -195,14 +192,16 @@ def line_of(step: BundledStep) -> str:
     return f"{_title_of(step)}: {step.outcome}{undo}"
 
 
-def _different(problem: str, then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> Iterator[Finding]:
+def _different[T](
+    problem: str, then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]
+) -> Iterator[Finding]:
     """Yield a finding unless two lists have the same items, in any order."""
     missing, unexpected = _unmatched(then, now, is_same)
     if missing or unexpected:
         yield Finding(problem=problem, diff=diff_of([*map(str, missing)], [*map(str, unexpected)]))
 
 
-def _unmatched(then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> tuple[list[T], list[T]]:
+def _unmatched[T](then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> tuple[list[T], list[T]]:
     """Pair the items of two lists, and return what is left of each."""
     missing: list[T] = []
     unexpected = [*now]

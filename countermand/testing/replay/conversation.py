@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn, cast, override
 
 from langchain_core.messages import convert_to_messages
 from langchain_core.runnables import RunnableConfig
@@ -20,7 +20,6 @@ from langgraph.store.base import Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, StateSnapshot
 from pydantic import JsonValue
-from typing_extensions import override
 
 from countermand.agents.chat.runtime_context import is_turn_context
 from countermand.agents.langgraph.approvals import ApprovalRequestRef
@@ -225,7 +224,7 @@ class UnattendedConversation:
         await decide_approval(client, approval.id, granted=is_granted, by="countermand-test")
 
 
-def _resume(values: JsonValue, update: JsonValue = None) -> "Command[Any]":
+def _resume(values: JsonValue, update: JsonValue = None) -> Command[Any]:
     return Command(resume=values, update=update)
 
 

@@ -174,7 +174,7 @@ def findings_of_no_effect(
     match_it = "refusals=, with a function that matches this reason and no other error."
     try:
         check_result(call.with_result(attempt.result), classifier)
-    except (ToolRefused, StillPending):
+    except ToolRefused, StillPending:
         return
     except ToolError:
         yield Finding(problem=f"{problem} unknown", advice=f"Declare {match_it}")

@@ -15,7 +15,7 @@ from datetime import timedelta
 from fnmatch import fnmatchcase
 from functools import wraps
 from itertools import combinations
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, cast, override
 from uuid import UUID
 
 from langchain_core.messages import ToolMessage
@@ -23,7 +23,6 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool
 from langgraph.errors import GraphBubbleUp
 from pydantic import JsonValue
-from typing_extensions import override
 
 from countermand.agents.langgraph.calls.tool_runner import running_tool
 from countermand.agents.langgraph.graph_tools import all_tools_in
@@ -48,8 +47,6 @@ from countermand.testing.recorded_responses import CallNotRecorded, error_of, re
 from countermand.testing.replay.bundle import BundledLookup, BundledMessage, BundledStep, ReplayBundle
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_plain
 from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation
-
-T = TypeVar("T")
 
 _IS_STUBBED = "countermand_stand_in"
 """Marks a tool's metadata while the tool is stubbed. Callbacks get the metadata, but not the tool."""
@@ -340,7 +337,7 @@ class ToolResultPlayer(RunRecorder):
 
         return self._take_next(matches, self._unused, self._calls)
 
-    def _take_next(self, matches: Callable[[T], bool], unused: list[T], recorded: Sequence[T]) -> T | None:
+    def _take_next[T](self, matches: Callable[[T], bool], unused: list[T], recorded: Sequence[T]) -> T | None:
         """Remove the first match from ``unused``. If all are used, as in a retry, return the last recorded one."""
         with self._lock:
             for index, item in enumerate(unused):

@@ -9,11 +9,10 @@ declared over pydantic models and for a call in the outbox, so those calls are s
 """
 
 from dataclasses import replace
-from typing import cast
+from typing import cast, override
 
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
-from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.run_recorder import for_recording
 from countermand.application.client import Countermand

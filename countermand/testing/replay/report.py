@@ -4,9 +4,9 @@ import json
 import textwrap
 from collections.abc import Sequence
 from difflib import unified_diff
+from typing import override
 
 from pydantic import Field, InstanceOf, JsonValue
-from typing_extensions import override
 
 from countermand.saga.model.types import FrozenModel
 from countermand.testing.fault_injection import InjectedFault

@@ -128,7 +128,7 @@ class Inventory:
     _graphs: set[int] = field(default_factory=set[int])
 
     @classmethod
-    def of(cls, graph: AnyGraph) -> "Inventory":
+    def of(cls, graph: AnyGraph) -> Inventory:
         """Search a graph's tool nodes, and what the code of its nodes and tools refers to."""
         wrapping = wrapping_of(graph)
         inventory = cls(graph, wrapping.options if wrapping else None)

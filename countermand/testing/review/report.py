@@ -4,8 +4,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import FrozenModel
@@ -86,7 +85,7 @@ def _table(tools: Sequence[ToolPromises]) -> str:
     if rows:
         rows.insert(0, _COLUMNS)
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
     if reads := [each.tool for each in tools if each.kind == "read"]:
         lines += textwrap.wrap(f"Reads: {', '.join(reads)}", _WIDTH)
     return "\n".join(lines)

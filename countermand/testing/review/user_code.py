@@ -18,9 +18,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Self, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, Self, cast
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -42,7 +40,7 @@ class UserCode:
             code._follow(each)
         return code
 
-    def named(self, kind: type[T]) -> list[tuple[str, T]]:
+    def named[T](self, kind: type[T]) -> list[tuple[str, T]]:
         """The values of a class, each once, with its name in the code."""
         # ``isinstance`` would read ``__class__``, which runs the code of a lazy proxy.
         found = {id(value): (name, cast("T", value)) for name, value in self.values if issubclass(type(value), kind)}
@@ -205,7 +203,7 @@ def definition_of(function: FunctionType) -> Definition | None:
     """The ``def`` statement of a function without its decorators; None for a lambda, or if there is no source."""
     try:
         statement = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return None
     if not isinstance(statement, Definition) or function.__name__ == "<lambda>":
         return None

@@ -164,7 +164,7 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
         try:
             with closing(SqlCheckpointer(path, CIPHER)) as saver:
                 saved = [*saver.list(None)]
-        except (UndecodableValue, AuditError):
+        except UndecodableValue, AuditError:
             return True
         # A write that was moved away from every checkpoint is never read, like one that was deleted.
         writes = [value for each in saved for _, _, value in each.pending_writes or ()]

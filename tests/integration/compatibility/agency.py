@@ -33,7 +33,7 @@ class Agency:
     refuses_to_cancel: tuple[str, ...] = ()
     is_recalling: bool = False
 
-    def become(self, other: "Agency") -> None:
+    def become(self, other: Agency) -> None:
         vars(self).update(vars(other))
 
     def catch_up(self) -> None:

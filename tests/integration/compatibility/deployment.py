@@ -156,7 +156,7 @@ async def temporal_on(file: Path) -> AsyncGenerator[Temporal]:
             client = await connect()
             await register_search_attributes(client)
             await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
-        except (RuntimeError, RPCError):
+        except RuntimeError, RPCError:
             return False
         return True
 

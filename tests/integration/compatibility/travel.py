@@ -5,13 +5,13 @@ more. Any other change must be an upgrade step of the changelog.
 """
 
 from datetime import timedelta
+from typing import override
 
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
-from typing_extensions import override
 
 from countermand import (
     Call,

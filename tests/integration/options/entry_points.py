@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
@@ -22,7 +22,6 @@ from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from temporalio import workflow
-from typing_extensions import override
 
 from countermand import Countermand, CountermandError, Policy, SagaReport, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.agents.chat.served_graph import ServedGraph
@@ -96,7 +95,7 @@ class Trial:
     """
 
     app: Application = field(repr=False)
-    enter: "EntryPoint" = field(repr=False)
+    enter: EntryPoint = field(repr=False)
     tool: str
     options: Mapping[str, object] = field(repr=False)
     id: str

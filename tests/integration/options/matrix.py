@@ -62,9 +62,9 @@ class Case:
     no_subject: Mapping[str, str] = field(default_factory=dict[str, str])
     policy: Policy | None = None
     has_threads: bool = False
-    before: Callable[[Settings, "Sequence[Cell]"], Awaitable[None]] | None = None
+    before: Callable[[Settings, Sequence[Cell]], Awaitable[None]] | None = None
 
-    def cells(self) -> "list[Cell]":
+    def cells(self) -> list[Cell]:
         places = product(self.kinds, FORMS, entry_points_of(self.option))
         return [Cell(self, kind, form, enter) for kind, form, enter in places]
 

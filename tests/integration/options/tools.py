@@ -5,15 +5,13 @@ import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from langchain_core.tools import StructuredTool, tool
 
 from countermand import FrozenModel, ToolRefused, compensable, irreversible, read_only, restorable
 from tests.integration.options import provider
 from tests.integration.options.provider import Receipt, accounts
-
-T = TypeVar("T")
 
 FORMS = ("function", "langchain", "json_schema", "lifespan")
 DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, restorable, irreversible, read_only)}
@@ -35,7 +33,7 @@ class KeyedOrder(Order):
     idempotency_key: str
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Like ``asyncio.to_thread``, whose few threads the waiting cells would use up."""
     pool = ThreadPoolExecutor(1)
     done = pool.submit(copy_context().run, work)

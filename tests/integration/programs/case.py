@@ -120,19 +120,19 @@ class Part:
 
     kind: Kind
     id: int
-    body: tuple["Part", ...] = ()
+    body: tuple[Part, ...] = ()
     options: frozenset[Option] = frozenset()
     tool: Tool = "book"
     item: str = ""
     times: int = 1
 
-    def walk(self, above: tuple["Part", ...] = ()) -> Iterator[tuple["Part", tuple["Part", ...]]]:
+    def walk(self, above: tuple[Part, ...] = ()) -> Iterator[tuple[Part, tuple[Part, ...]]]:
         """It and all parts within it, each with the parts around it."""
         yield self, above
         for part in self.body:
             yield from part.walk((*above, self))
 
-    def map(self, change: Callable[["Part"], "Part"]) -> "Part":
+    def map(self, change: Callable[[Part], Part]) -> Part:
         """A copy with a change to it and to all parts within it, the innermost first."""
         return change(replace(self, body=tuple(part.map(change) for part in self.body)))
 

@@ -4,7 +4,7 @@
 
 import uuid
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 from langchain.tools import ToolRuntime
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
@@ -13,7 +13,6 @@ from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import interrupt
-from typing_extensions import override
 
 from tests.integration.programs.case import THANKS, Case, Chat, Kind, Listener, Part
 from tests.integration.programs.graphs import Builder, Model, Output, State, last_said, receipts_in

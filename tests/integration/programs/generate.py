@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import count
 from random import Random
-from typing import TypeVar, cast
+from typing import cast
 
 from countermand.saga.workflows.messages import RollbackMode
 from tests.integration.programs.case import (
@@ -27,8 +27,6 @@ from tests.integration.programs.case import (
     User,
 )
 from tests.integration.programs.transcript import plain_turns
-
-T = TypeVar("T")
 
 GATE_SEEDS = 300
 """How many seeds the gate runs, from 0."""
@@ -295,7 +293,7 @@ def _with_fallbacks(code: Part) -> Part:
     return replace(code, body=tuple(body))
 
 
-def _pick(draw: Random, weights: Mapping[T, float]) -> T:
+def _pick[T](draw: Random, weights: Mapping[T, float]) -> T:
     return draw.choices([*weights], [*weights.values()])[0]
 
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import takewhile
-from typing import Annotated, Any, Protocol, TypedDict, TypeVar
+from typing import Annotated, Any, Protocol, TypedDict, override
 
 from langchain.agents import create_agent, middleware
 from langchain.tools import ToolRuntime
@@ -29,7 +29,6 @@ from langgraph.errors import NodeTimeoutError
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPolicy, interrupt
-from typing_extensions import override
 
 from countermand.agents.langgraph.builtin_tools import commit_transaction
 from countermand.testing import OfflineModel
@@ -37,8 +36,6 @@ from order_desk.handoffs import handoff, next_agent
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
 from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of
 from tests.integration.programs.world import NODE_TIMEOUT, OTHER_CARD, Declined, Transient, World
-
-T = TypeVar("T")
 
 FIRST_MESSAGE = "m"
 
@@ -83,7 +80,7 @@ class State(Output, total=False):
     note: str
 
 
-def at_once(coroutine: Coroutine[object, object, T]) -> T:
+def at_once[T](coroutine: Coroutine[object, object, T]) -> T:
     """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)
@@ -243,7 +240,7 @@ class Builder:
                 receipts += await self._between_sites(part.id, partial(self._try, part, tag))
         return receipts
 
-    async def _between_sites(self, part_id: int, work: Callable[[], Awaitable[T]]) -> T:
+    async def _between_sites[T](self, part_id: int, work: Callable[[], Awaitable[T]]) -> T:
         await self._process.reach(f"before {part_id}")
         try:
             result = await work()

@@ -16,7 +16,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import takewhile
-from typing import Any
+from typing import Any, override
 
 import anyio
 from langchain_core.messages import BaseMessage
@@ -27,7 +27,6 @@ from langgraph.graph import START
 from langgraph.types import Command, Interrupt
 from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError
-from typing_extensions import override
 
 from countermand import AnswerConflict, Countermand, IncompatibleRelease, SagaReport
 from countermand.agents.chat.client import ChatClient

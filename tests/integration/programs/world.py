@@ -72,7 +72,7 @@ class World:
         busy: How many calls are under way.
     """
 
-    by_account: ClassVar[dict[str, "World"]] = {}
+    by_account: ClassVar[dict[str, World]] = {}
 
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.account = f"account {uuid.uuid4().hex[:8]}"

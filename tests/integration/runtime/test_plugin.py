@@ -3,6 +3,7 @@
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import timedelta
+from typing import override
 
 import pytest
 from temporalio import activity, workflow
@@ -11,7 +12,6 @@ from temporalio.client import Client, WorkflowFailureError, WorkflowHandle
 from temporalio.converter import DataConverter, PayloadCodec
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
-from typing_extensions import override
 
 from countermand import SagaReport, SagaState
 from countermand.runtime.plugin import CountermandPlugin

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, NamedTuple, get_type_hints
+from typing import Any, NamedTuple, get_type_hints, override
 
 from temporalio.api.enums.v1 import TimeoutType
 from temporalio.api.failure.v1 import Failure
@@ -17,7 +17,6 @@ from temporalio.bridge.proto.workflow_commands import ScheduleActivity
 from temporalio.client import Client
 from temporalio.exceptions import CancelledError
 from temporalio.testing import ActivityEnvironment
-from typing_extensions import override
 
 from countermand.payloads.converter import data_converter
 from tests.integration.simulation.faults import Faults
@@ -120,7 +119,7 @@ class UnreliableActivity(ScheduledActivity):
         await asyncio.sleep(self.command.heartbeat_timeout.ToTimedelta().total_seconds())
         return timed_out(TimeoutType.TIMEOUT_TYPE_HEARTBEAT)
 
-    async def _report(self, attempt: "Attempt") -> ActivityResolution:
+    async def _report(self, attempt: Attempt) -> ActivityResolution:
         result = await attempt.ended
         await asyncio.sleep(self._faults.delay())
         return result

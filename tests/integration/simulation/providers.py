@@ -5,15 +5,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Literal, TypeVar
+from typing import Literal
 
 from countermand import ToolRefused, ToolUnavailable
 from countermand.saga.model.errors import ClassifiedFault, FaultKind
 from order_desk.world.control import State
 from order_desk.world.ledger import ActiveEffect, Direction, LedgerEntry
 from tests.integration.simulation.faults import Faults, ToolFault
-
-T = TypeVar("T")
 
 STALE_FOR = 4.0
 """Seconds for which a probe may not find a new effect, or still find one that is undone."""
@@ -133,7 +131,7 @@ class Providers:
         entry = LedgerEntry.model_construct(seq=len(self._ledger) + 1, direction=direction, key=key)
         self._ledger.append(entry)
 
-    async def request(self, key: str, work: Callable[[], T], *, latest: float, refusable: bool = True) -> T:
+    async def request[T](self, key: str, work: Callable[[], T], *, latest: float, refusable: bool = True) -> T:
         """Send a request and wait for its answer; without one, this waits forever.
 
         While the sender waits, and after it has given up, the request may still be on its way, for up to ``latest``
@@ -165,7 +163,7 @@ class Providers:
             raise ClassifiedFault("service unavailable", FaultKind.REJECTED)
         raise ToolUnavailable("the connection was lost", retry_after=timedelta(seconds=self._faults.within(4)))
 
-    def _send(self, work: Callable[[], T], delay: float, answer: asyncio.Future[T] | None) -> None:
+    def _send[T](self, work: Callable[[], T], delay: float, answer: asyncio.Future[T] | None) -> None:
         loop = asyncio.get_running_loop()
 
         def arrive() -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from datetime import timedelta
 from random import Random
+from typing import override
 
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import (
@@ -13,7 +14,6 @@ from temporalio.client import (
     WorkflowExecutionDescription,
 )
 from temporalio.service import RPCError, RPCStatusCode
-from typing_extensions import override
 
 from countermand import SagaReport
 from countermand.saga.model.default_timeouts import LANDS_WITHIN

@@ -4,9 +4,9 @@ import asyncio
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from typing import override
 
 from pydantic import BaseModel, JsonValue
-from typing_extensions import override
 
 from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.saga.model.default_timeouts import LANDS_WITHIN, VISIBLE_WITHIN

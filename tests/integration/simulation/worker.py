@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, override
 from uuid import NAMESPACE_OID, uuid5
 
 from google.protobuf.message import Message
@@ -12,7 +12,6 @@ from temporalio.bridge.proto.workflow_activation import WorkflowActivation, Work
 from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActivity
 from temporalio.client import Client, Interceptor
 from temporalio.service import ConnectConfig, ServiceClient
-from typing_extensions import override
 
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.locks.activities import release_locks, request_locks
@@ -31,9 +30,6 @@ from tests.support.temporal.activations import run_turns
 from tests.support.temporal.history import Turn, WorkflowTask
 from tests.support.temporal.namespace import Namespace, WorkflowService
 from tests.support.temporal.workflow_run import Start, WorkflowRun
-
-T = TypeVar("T")
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class UnreliableCluster(Namespace):
@@ -140,7 +136,7 @@ class _UnreliableDatabase(SharedDatabase):
     faults: Faults
 
     @override
-    async def write(self, change: Callable[[Connection], T]) -> T:
+    async def write[T](self, change: Callable[[Connection], T]) -> T:
         await asyncio.sleep(self.faults.delay())
         if not self.faults.worker_lost():
             return self._write(change)
@@ -158,7 +154,9 @@ class _Connection(ServiceClient):
         self._service = WorkflowService(namespace)
 
     @override
-    async def _rpc_call(self, rpc: str, req: Message, resp_type: type[MessageT], **_options: Any) -> MessageT:
+    async def _rpc_call[MessageT: Message](
+        self, rpc: str, req: Message, resp_type: type[MessageT], **_options: Any
+    ) -> MessageT:
         return resp_type(**await getattr(self._service, rpc)(req))
 
     @property

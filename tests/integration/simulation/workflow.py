@@ -88,7 +88,7 @@ class CachedWorkflow:
         """Report to the workflow what has happened, and return its commands."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
-        # The instance is an event loop itself. Since Python 3.14, a thread has one current task for all its loops.
+        # The instance is an event loop itself, and a thread has one current task for all its loops.
         asyncio._leave_task(loop, task)
         try:
             completion = self._instance.activate(activation)

@@ -46,7 +46,7 @@ class Agency:
     rows: dict[int, str] = field(default_factory=dict[int, str])
     keys: dict[str, int | None] = field(default_factory=dict[str, int | None])
     seats: int = 99
-    numbers: "count[int]" = field(default_factory=lambda: count(41))
+    numbers: count[int] = field(default_factory=lambda: count(41))
     asked: int = 0
 
     def book(self, item: str, key: str | None = None) -> int | None:

@@ -1,10 +1,10 @@
 """Keeps sagas between their commit and its audit entries."""
 
 import asyncio
+from typing import override
 
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand.saga.model.default_timeouts import APPEND
 

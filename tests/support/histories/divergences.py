@@ -6,7 +6,7 @@ replayed with an interceptor that captures each command with its arguments, and 
 
 from collections.abc import Iterator, Sequence
 from itertools import count
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, override
 
 from pydantic import Field, JsonValue
 from temporalio import workflow
@@ -26,7 +26,6 @@ from temporalio.worker import (
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
 )
-from typing_extensions import override
 
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6
 from countermand.saga.model.toolset import Toolset

@@ -2,9 +2,9 @@
 
 import uuid
 from collections.abc import Sequence
+from typing import override
 
 from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage
-from typing_extensions import override
 
 from countermand.testing import OfflineModel
 

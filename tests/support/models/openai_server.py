@@ -6,8 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-from typing_extensions import override
+from typing import override
 
 SECRET = "sk-very-secret-0123456789"  # noqa: S105 - not a real key
 

@@ -56,7 +56,7 @@ class StubCustomer:
     offered: tuple[str, ...] = (*ORDER_TOOLS, "abort_transaction")
     refuse: dict[str, str] = field(default_factory=dict)
     messages: list[BaseMessage] = field(default_factory=list)
-    _numbers: "count[int]" = field(default_factory=lambda: count(1))
+    _numbers: count[int] = field(default_factory=lambda: count(1))
     _quotes: dict[str, QuoteOrder] = field(default_factory=dict)
 
     def __post_init__(self) -> None:

@@ -1,11 +1,11 @@
 """An agent whose model makes the calls that a message spells out: ``book_item:flight commit_transaction``."""
 
 from datetime import timedelta
+from typing import override
 from uuid import uuid4
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
-from typing_extensions import override
 
 from countermand import Countermand, KeepOpenMiddleware
 from countermand.agents import revoke_transaction

@@ -5,7 +5,7 @@ import hashlib
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 from pydantic import BaseModel
 
@@ -17,9 +17,6 @@ from order_desk import client
 from order_desk.world.models import cloud, dns, inventory, mail, payments
 from order_desk.world.models.common import UndoResponse
 from tests.support.sagas.moments import moments_of
-
-WireT = TypeVar("WireT", bound=BaseModel)
-T = TypeVar("T")
 
 CallFault = Literal[
     "none", "refused", "busy", "lost_before", "lost_after", "breaks_before", "breaks_after",
@@ -45,7 +42,7 @@ class Made(FrozenModel):
 
 
 @dataclass(frozen=True)
-class Operation(Generic[WireT]):
+class Operation[WireT: BaseModel]:
     """A provider's operation, and the one that undoes it."""
 
     do: str
@@ -112,7 +109,7 @@ MAIL = Operation(
 )
 
 
-async def _with_fault(
+async def _with_fault[T](
     faults: tuple[CallFault, ...], call: StepContext, kind: str, work: Callable[[], Coroutine[None, None, T]]
 ) -> T:
     """Do the work with the fault of this attempt."""
@@ -149,7 +146,7 @@ async def _with_fault(
     return answer
 
 
-def _land_late(call: StepContext, work: Callable[[], Coroutine[None, None, T]]) -> None:
+def _land_late[T](call: StepContext, work: Callable[[], Coroutine[None, None, T]]) -> None:
     moments = moments_of(call.saga_id)
 
     async def land() -> None:
@@ -164,7 +161,7 @@ def _land_late(call: StepContext, work: Callable[[], Coroutine[None, None, T]]) 
     moments.late.append(asyncio.create_task(land()))
 
 
-def faulty_tool(
+def faulty_tool[WireT: BaseModel](
     name: str,
     operation: Operation[WireT],
     *,

@@ -9,10 +9,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, Literal, cast
+from typing import Any, Literal, cast, override
 
 import httpx
-from typing_extensions import override
 
 from countermand import Call, compensable, irreversible, restorable
 from tests.support.declarations import RAISES

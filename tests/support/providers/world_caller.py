@@ -2,7 +2,6 @@
 
 import asyncio
 from dataclasses import dataclass
-from typing import TypeVar
 
 import httpx2
 from pydantic import BaseModel, JsonValue
@@ -13,10 +12,8 @@ from order_desk.world.faults import Fault
 from order_desk.world.ledger import ActiveEffect
 from order_desk.world.models.common import ProbeResult
 
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
-
-def parsed(answer: httpx2.Response, model: type[ModelT]) -> ModelT:
+def parsed[ModelT: BaseModel](answer: httpx2.Response, model: type[ModelT]) -> ModelT:
     """Parse a successful response."""
     assert answer.status_code == 200, answer.text
     return model.model_validate_json(answer.content)

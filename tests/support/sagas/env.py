@@ -125,7 +125,7 @@ class SagaEnv:
         )
         return await self.client.start_workflow(GraphTurn.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
-    def chat(self, *, model: str = "stub", graph: AnyGraph | None = None, tenant: str = "default") -> "Talk":
+    def chat(self, *, model: str = "stub", graph: AnyGraph | None = None, tenant: str = "default") -> Talk:
         """Begin a conversation.
 
         Args:

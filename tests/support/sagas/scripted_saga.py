@@ -37,7 +37,7 @@ class ScriptedSaga:
                         tools = served_tools()
                         calls = [saga.run(tools[name], tools[name].args(**args)) for name, args in action.steps]
                         await (asyncio.gather(*calls) if len(calls) > 1 else calls[0])
-                    except (Exception, asyncio.CancelledError):
+                    except Exception, asyncio.CancelledError:
                         if not script.careless:
                             raise
         except SagaRolledBack as error:

@@ -7,13 +7,12 @@ that Countermand uses, as a client, is changed.
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import Any
+from typing import Any, override
 
 import pytest
 from authlib.oauth2 import OAuth2Request
 from joserfc.jwk import RSAKey
 from oidc_provider_mock import User, _app, run_server_in_thread  # pyright: ignore[reportPrivateUsage]
-from typing_extensions import override
 
 
 class _IdTokens(_app.OpenIDCode):

@@ -32,7 +32,7 @@ class Shop:
     @asynccontextmanager
     async def serving(
         self, sagas: Countermand, graph: ServedGraph, *, users_answer: bool = False
-    ) -> AsyncGenerator["Shop"]:
+    ) -> AsyncGenerator[Shop]:
         """Another server for the same users, with an application's own graph."""
         site = self.served.site
         chat = replace(site.template, client=await sagas.client(), task_queue=sagas.task_queue, graph=graph, model="")

@@ -8,7 +8,7 @@ import asyncio
 import threading
 from datetime import timedelta
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 from temporalio.bridge import client as bridge_client
@@ -18,8 +18,6 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from tests.support.temporal.namespace import Fields, Namespace, WorkflowService
 from tests.support.temporal.workers import Core
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 _HOST = "simulated.invalid:7233"
 
@@ -37,7 +35,7 @@ class _Server:
         """A namespace, which exists from its first use."""
         return self._namespaces.get(name) or self._namespaces.setdefault(name, Namespace(name))
 
-    async def call(
+    async def call[MessageT: Message](
         self,
         *,
         rpc: str,
@@ -75,7 +73,7 @@ def simulated_host() -> str:
     async def connect_to_either(runtime: Runtime, config: bridge_client.ClientConfig) -> object:
         return server if config.target_url.endswith(_HOST) else await connect(runtime, config)
 
-    def create_for_either(client: "bridge_client.Client | _Server", config: bridge_worker.WorkerConfig) -> object:
+    def create_for_either(client: bridge_client.Client | _Server, config: bridge_worker.WorkerConfig) -> object:
         if not isinstance(client, _Server):
             return create(client, config)
         return Core(config, server.namespace(config.namespace).queues, server.loop)

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, override
 
 from temporalio.api.enums.v1 import TimeoutType
 from temporalio.bridge.proto import ActivityTaskCompletion, NamespaceInfo
@@ -17,7 +17,6 @@ from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActiv
 from temporalio.bridge.proto.workflow_completion import WorkflowActivationCompletion
 from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # pyright: ignore[reportMissingImports, reportUnknownVariableType]
 from temporalio.bridge.worker import WorkerConfig
-from typing_extensions import override
 
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from tests.support.temporal.activations import run_turns
@@ -25,8 +24,6 @@ from tests.support.temporal.activities import CANCELLED, ScheduledActivity, time
 from tests.support.temporal.clock import now
 from tests.support.temporal.history import Turn, WorkflowTask
 from tests.support.temporal.workflow_run import WorkflowRun, job_of
-
-T = TypeVar("T")
 
 _WORKER_SHUTDOWN = ActivityResolution(
     failed={"failure": {"message": "Worker is shutting down", "application_failure_info": {"type": "WorkerShutdown"}}}
@@ -49,7 +46,7 @@ class Core:
         in_use: By run, held during activations: a worker runs one activation of a workflow at a time.
     """
 
-    def __init__(self, config: WorkerConfig, queues: "TaskQueues", server: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, config: WorkerConfig, queues: TaskQueues, server: asyncio.AbstractEventLoop) -> None:
         self.config = config
         self.cached: dict[str, WorkflowRun] = {}
         self.in_use: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -151,12 +148,12 @@ class Core:
             await self._queues.evict(self, run)
         self._send(self._activations.put_nowait, None)
 
-    def _send(self, put: Callable[[T], None], message: T) -> None:
+    def _send[T](self, put: Callable[[T], None], message: T) -> None:
         with suppress(RuntimeError):  # The worker's loop is closed.
             self._loop.call_soon_threadsafe(put, message)
 
 
-def _unless_stopped(message: T | None) -> T:
+def _unless_stopped[T](message: T | None) -> T:
     if message is None:
         raise PollShutdownError
     return message

@@ -65,7 +65,7 @@ class Start:
     memo: Named = field(default_factory=dict[str, Payload])
     search_attributes: Named = field(default_factory=dict[str, Payload])
     reuse_policy: int = WorkflowIdReusePolicy.WORKFLOW_ID_REUSE_POLICY_ALLOW_DUPLICATE
-    parent: "WorkflowRun | None" = None
+    parent: WorkflowRun | None = None
     earlier_runs: tuple[str, ...] = ()
 
 
@@ -85,17 +85,17 @@ class Cluster(Protocol):
         """Seconds that the next message takes."""
         ...
 
-    def activity(self, run: "WorkflowRun", command: ScheduleActivity, *, is_local: bool) -> ScheduledActivity:
+    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> ScheduledActivity:
         """Make an activity from a command."""
         ...
 
-    async def work(self, run: "WorkflowRun", task: WorkflowTask) -> None:
+    async def work(self, run: WorkflowRun, task: WorkflowTask) -> None:
         """Run a workflow task at a worker."""
 
-    def start(self, start: Start) -> "WorkflowRun | None":
+    def start(self, start: Start) -> WorkflowRun | None:
         """Start another run; None if its workflow's id is taken."""
 
-    def find(self, workflow_id: str) -> "WorkflowRun | None":
+    def find(self, workflow_id: str) -> WorkflowRun | None:
         """The newest run of a workflow."""
 
 
@@ -445,7 +445,7 @@ class WorkflowRun:
         job = job_of("resolve_request_cancel_external_workflow", seq=seq, failure=None if other else _NOT_FOUND)
         self._later(self._cluster.delay(), event_of("external_workflow_execution_cancel_requested"), job)
 
-    def _open_run(self, workflow_id: str) -> "WorkflowRun | None":
+    def _open_run(self, workflow_id: str) -> WorkflowRun | None:
         run = self._cluster.find(workflow_id)
         return run if run is not None and run.is_open else None
 
@@ -507,7 +507,7 @@ class WorkflowRun:
             self.start.parent.child_closed(self, how)
         self._notify()
 
-    def child_closed(self, child: "WorkflowRun", how: str) -> None:
+    def child_closed(self, child: WorkflowRun, how: str) -> None:
         """Tell the workflow how one of its children has ended."""
         seq = next(seq for seq, run in self.children.items() if run is child)
         job = job_of("resolve_child_workflow_execution", seq=seq, result=_result_of_child(child.closed.result(), how))

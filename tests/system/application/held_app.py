@@ -12,14 +12,13 @@ import uuid
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from deepagents import create_deep_agent
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
-from typing_extensions import override
 
 from countermand import Call, Countermand, StepContext, ToolRefused, compensable
 from countermand.agents.chat.served_graph import ServedGraph

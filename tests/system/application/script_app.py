@@ -8,12 +8,11 @@ import sys
 import uuid
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from langchain.agents import create_agent
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.checkpoint.sqlite import SqliteSaver
-from typing_extensions import override
 
 from countermand import Call, Countermand, compensable
 from countermand.agents import plan_script_tool

@@ -48,7 +48,7 @@ class Deployment:
     def booked(self) -> set[str]:
         return {file.name for file in (self.folder / "booked").iterdir()}
 
-    def with_variables(self, **variables: str) -> "Deployment":
+    def with_variables(self, **variables: str) -> Deployment:
         return replace(self, commands=replace(self.commands, environment=self.commands.environment | variables))
 
     @asynccontextmanager

@@ -4,11 +4,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGenerationChunk
-from typing_extensions import override
 
 from order_desk.stub.model import StubModel
 from order_desk.toolset import DEMO, ORDER_DESK

@@ -91,7 +91,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
         async def ended() -> bool:
             try:
                 return (await batches.status(client, disturbed)).ended >= share * count
-            except (BatchNotFound, RPCError):
+            except BatchNotFound, RPCError:
                 return False
 
         await until(ended, within=timedelta(seconds=DEADLINE + count))

@@ -5,14 +5,13 @@ import asyncio
 import inspect
 import re
 from pathlib import Path
-from typing import cast
+from typing import cast, override
 
 import temporalio.worker
 from temporalio import workflow
 from temporalio.common import VersioningBehavior
 from temporalio.worker import Worker, WorkflowInstance, WorkflowInstanceDetails
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
-from typing_extensions import override
 
 from countermand.runtime import temporal_internals
 from countermand.runtime.temporal_internals import (

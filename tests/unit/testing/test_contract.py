@@ -3,9 +3,9 @@
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool_spec import ToolSpec

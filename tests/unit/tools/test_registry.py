@@ -4,11 +4,10 @@ import sys
 import uuid
 from collections.abc import Callable
 from types import FunctionType, ModuleType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import pytest
 from langgraph.prebuilt import ToolNode
-from typing_extensions import override
 
 from countermand import Call, Countermand, Toolset, compensable
 from countermand.saga.model.errors import ToolDeclarationError

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TypeVar, cast
+from typing import cast
 
 import boto3
 from botocore.client import BaseClient
@@ -30,8 +30,6 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.pipeline.attempts import in_thread
-
-ResponseT = TypeVar("ResponseT", bound="AwsResponse")
 
 KEY_TAG = "countermand:key"
 """The tag of a resource with the key of the step that made the resource."""
@@ -55,7 +53,6 @@ _THROTTLED = frozenset(
     }
 )
 
-ValueT = TypeVar("ValueT")
 
 PENDING_DEADLINE = timedelta(minutes=30)
 """How long to wait for a pending change at AWS; most take a minute or two."""
@@ -114,7 +111,9 @@ def _current_account() -> AwsAccount:
     return get_account()
 
 
-async def call(service: str, operation: str, model: type[ResponseT], **params: object) -> ResponseT:
+async def call[ResponseT: AwsResponse](
+    service: str, operation: str, model: type[ResponseT], **params: object
+) -> ResponseT:
     """Call an operation, such as ``run_instances`` of ``ec2``.
 
     Raises:
@@ -130,7 +129,9 @@ async def call(service: str, operation: str, model: type[ResponseT], **params: o
     return model.model_validate(await _send_in_thread(operation, send))
 
 
-async def call_all(service: str, operation: str, model: type[ResponseT], **params: object) -> ResponseT:
+async def call_all[ResponseT: AwsResponse](
+    service: str, operation: str, model: type[ResponseT], **params: object
+) -> ResponseT:
     """Like ``call``, for an operation that returns a list in pages. The result has the items of all pages."""
 
     def send() -> object:
@@ -188,7 +189,7 @@ def _refused_or_unavailable(operation: str, error: ClientError) -> ToolRefused |
     return AwsRefused(text, code)
 
 
-async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
+async def poll[ValueT](read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
     """Read, with growing pauses, until the value is truthy or the time is over. Returns the last value.
 
     The lists of AWS lag behind, so one empty response does not prove that a resource does not exist.

@@ -10,14 +10,13 @@ from datetime import timedelta
 from email.message import EmailMessage
 from email.utils import formatdate
 from hashlib import sha256
-from typing import Literal
+from typing import Literal, override
 
 from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException, SMTPResponse
 from email_validator import EmailNotValidError, validate_email
 from langchain_core.tools import tool
 from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
-from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account

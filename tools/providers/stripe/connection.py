@@ -17,7 +17,6 @@ from datetime import timedelta
 from fractions import Fraction
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TypeVar
 
 import stripe
 from pydantic import Field, PositiveFloat, SecretStr
@@ -30,9 +29,6 @@ from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.model.types import StepContext
-
-ResponseT = TypeVar("ResponseT")
-ItemT = TypeVar("ItemT", PaymentIntent, Refund)
 
 RESPONSE_TIMEOUT = timedelta(seconds=8)
 """Timeout of one request; shorter than the time limit of a tool's attempt, so that the tool can still report it."""
@@ -139,7 +135,7 @@ def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> st
     )
 
 
-async def with_tool_errors(response: Awaitable[ResponseT]) -> ResponseT:
+async def with_tool_errors[ResponseT](response: Awaitable[ResponseT]) -> ResponseT:
     """Await a Stripe request, and convert its errors to ``ToolRefused`` or ``ToolUnavailable``."""
     try:
         return await response
@@ -158,7 +154,7 @@ async def with_tool_errors(response: Awaitable[ResponseT]) -> ResponseT:
         raise _server_error(error) from None
 
 
-async def all_items(first_page: Awaitable[ListObject[ItemT]]) -> AsyncIterator[ItemT]:
+async def all_items[ItemT: (PaymentIntent, Refund)](first_page: Awaitable[ListObject[ItemT]]) -> AsyncIterator[ItemT]:
     """Yield the items of all pages of a list, with the errors of ``with_tool_errors``."""
     page = await with_tool_errors(first_page)
     while page.data:

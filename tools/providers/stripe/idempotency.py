@@ -10,7 +10,6 @@ Source: https://docs.stripe.com/api/idempotent_requests and https://docs.stripe.
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import derive_key
@@ -21,12 +20,10 @@ from countermand.tools.providers.stripe.connection import (
     with_tool_errors,
 )
 
-ResponseT = TypeVar("ResponseT")
-
-Send = Callable[[str], Awaitable[ResponseT]]
+type Send[ResponseT] = Callable[[str], Awaitable[ResponseT]]
 """Sends a request with the given idempotency key."""
 
-Find = Callable[[], Awaitable[ResponseT | None]]
+type Find[ResponseT] = Callable[[], Awaitable[ResponseT | None]]
 """Looks for the effect of a request whose key is stuck with a server error."""
 
 TOMBSTONE = "countermand_tombstone"
@@ -42,7 +39,7 @@ def _keys(step_key: str) -> Iterator[str]:
         yield derive_key(step_key, str(number))
 
 
-async def create_once(key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
+async def create_once[ResponseT](key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
     """Send a request that would have another effect with another key, such as a hold.
 
     Raises:
@@ -57,7 +54,7 @@ async def create_once(key: str, send: Send[ResponseT], find: Find[ResponseT]) ->
         return effect
 
 
-async def change_once(key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
+async def change_once[ResponseT](key: str, send: Send[ResponseT], find: Find[ResponseT]) -> ResponseT:
     """Send a request that a payment takes only once, whatever its key: a capture, a cancellation or a full refund."""
     for candidate in _keys(key):
         with suppress(ReplayedServerError):

@@ -206,5 +206,5 @@ def _verified(payload: bytes, signature: str) -> _WebhookEvent:
     try:
         stripe.WebhookSignature.verify_header(payload.decode(), signature, secret, stripe.Webhook.DEFAULT_TOLERANCE)
         return _WebhookEvent.model_validate_json(payload)
-    except (stripe.SignatureVerificationError, ValueError, TypeError):
+    except stripe.SignatureVerificationError, ValueError, TypeError:
         raise InvalidWebhook("this is not a recent event that is signed with STRIPE_WEBHOOK_SECRET") from None

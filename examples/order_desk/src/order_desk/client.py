@@ -16,7 +16,6 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import cache
 from http import HTTPStatus
-from typing import TypeVar
 
 import httpx2
 from pydantic import BaseModel, ValidationError
@@ -26,10 +25,6 @@ from countermand.testing import simulator_url
 from countermand.tools import ProbeAnswer
 from order_desk.world.errors import ErrorBody, ErrorDetail
 from order_desk.world.models import common
-
-ResponseT = TypeVar("ResponseT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
-ItemT = TypeVar("ItemT", bound=BaseModel)
 
 RESPONSE_TIMEOUT = timedelta(seconds=5)
 """Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
@@ -99,12 +94,14 @@ def account_of(call: StepContext) -> str | None:
     return call.session or (call.saga_id if call.agent else None)
 
 
-async def read(operation: str, model: type[ResponseT], *, account: str | None = None, **query: str) -> ResponseT:
+async def read[ResponseT: BaseModel](
+    operation: str, model: type[ResponseT], *, account: str | None = None, **query: str
+) -> ResponseT:
     """Send a GET request to a provider; with an account, only that account's resources are found."""
     return _parsed(operation, await _send(operation, "GET", params=query, account=account), model)
 
 
-async def read_all(operation: str, model: type[common.Page[ItemT]]) -> list[ItemT]:
+async def read_all[ItemT: BaseModel](operation: str, model: type[common.Page[ItemT]]) -> list[ItemT]:
     """Read all pages of a list."""
     items: list[ItemT] = []
     query = {"limit": "100"}
@@ -116,12 +113,12 @@ async def read_all(operation: str, model: type[common.Page[ItemT]]) -> list[Item
         query["after"] = page.next
 
 
-async def post(operation: str, model: type[ResponseT], body: BaseModel) -> ResponseT:
+async def post[ResponseT: BaseModel](operation: str, model: type[ResponseT], body: BaseModel) -> ResponseT:
     """Send a request without an idempotency key: a read that takes a body, or a write to a provider without keys."""
     return _parsed(operation, await _send(operation, "POST", body=body), model)
 
 
-async def execute(
+async def execute[ResponseT: BaseModel](
     operation: str, model: type[ResponseT], body: BaseModel, *, key: str, account: str | None = None
 ) -> ResponseT:
     """Call an operation that has an effect, for an account.
@@ -142,7 +139,7 @@ async def execute(
         raise ToolUnavailable(f"{operation}: refused ({refused}), but it may have landed") from None
 
 
-async def undo(operation: str, model: type[ResponseT], call_key: str, undo_key: str) -> ResponseT:
+async def undo[ResponseT: BaseModel](operation: str, model: type[ResponseT], call_key: str, undo_key: str) -> ResponseT:
     """Undo a step's forward call, identified by its key. If it never landed, this is a no-op and blocks a late arrival.
 
     Raises:
@@ -153,12 +150,12 @@ async def undo(operation: str, model: type[ResponseT], call_key: str, undo_key: 
     return _parsed(operation, await _send(operation, "POST", body=body, key=undo_key), model)
 
 
-def as_undone(result: common.UndoResponse[ResponseT], detail: str = "") -> UndoResult:
+def as_undone[ResponseT: BaseModel](result: common.UndoResponse[ResponseT], detail: str = "") -> UndoResult:
     """Convert a provider's undo result to the saga's."""
     return UndoResult(effective=result.outcome == "done", detail=detail)
 
 
-async def probe(
+async def probe[ResponseT: BaseModel, ResultT: BaseModel](
     operation: str, call_key: str, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
 ) -> ProbeResult[ResultT]:
     """Ask whether a step's forward call landed; ``to_result`` converts the provider's result to the tool's."""
@@ -197,7 +194,7 @@ async def _send(
         raise ToolUnavailable(f"{operation}: no response ({type(error).__name__}: {error})") from error
 
 
-def _parsed(operation: str, response: httpx2.Response, model: type[ResponseT]) -> ResponseT:
+def _parsed[ResponseT: BaseModel](operation: str, response: httpx2.Response, model: type[ResponseT]) -> ResponseT:
     if response.is_success:
         try:
             return model.model_validate_json(response.content)

@@ -5,12 +5,11 @@ The policy's ``all_or_none`` compares only the names of tools. One load balancer
 
 import json
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, override
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolCall, ToolMessage
 from langgraph.prebuilt.tool_node import ToolCallRequest
-from typing_extensions import override
 
 from order_desk.inventory import Quote
 from order_desk.stub.words import confirms

@@ -12,7 +12,7 @@ Neither the premature answer nor the reminder stays in the conversation: a model
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any, cast, override
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ModelRequest, ModelResponse
@@ -22,7 +22,6 @@ from langchain_core.runnables import ensure_config, patch_config
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tools import BaseTool
 from langgraph.constants import TAG_NOSTREAM
-from typing_extensions import override
 
 from countermand import abort_transaction
 from countermand.agents import TurnContext
@@ -79,7 +78,7 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
                 response = await handler(retry)
         return attempts.marked(response)
 
-    def _attempts_for(self, request: _Request) -> "_ModelAttempts | None":
+    def _attempts_for(self, request: _Request) -> _ModelAttempts | None:
         """Prepare the reminders for a model call; None if any answer to it has to be accepted."""
         messages: list[AnyMessage] = request.state["messages"]
         missing = _missing_step(messages, self._steps)

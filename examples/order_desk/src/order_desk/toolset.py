@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
 
 
-def make_stub(persona: str) -> "BaseChatModel":
+def make_stub(persona: str) -> BaseChatModel:
     """Create the stub model; see ``order_desk.stub.model.make_stub``."""
     # Clients load this toolset too, and the stub needs LangChain's chat models, which are slow to load.
     from order_desk.stub import model  # noqa: PLC0415

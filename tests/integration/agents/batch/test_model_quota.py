@@ -3,10 +3,10 @@
 import asyncio
 import uuid
 from collections.abc import Sequence
+from typing import override
 
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
-from typing_extensions import override
 
 from countermand import Countermand
 from countermand.agents.batch import client as batches

@@ -11,7 +11,6 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, Phase, note, settings
@@ -26,8 +25,6 @@ from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
 from tests.integration.agents.batch.shop import Shop, open_shop
 from tests.support.own_graphs import simulated_settings
-
-T = TypeVar("T")
 
 _CONCURRENCY = 2
 _STATE_AFTER_START = {"ok": TurnOutcome.COMMITTED, "fail": TurnOutcome.COMPENSATED, "hold": "held", "ask": "waiting"}
@@ -136,7 +133,7 @@ class OperatorMachine(RuleBasedStateMachine):
         shop.orders.clear()
         shop.begun.clear()
 
-    def _do(self, work: Coroutine[object, object, T]) -> T:
+    def _do[T](self, work: Coroutine[object, object, T]) -> T:
         return self._runner.run(work)
 
     @initialize(kinds=st.dictionaries(_NAMES, _KINDS, min_size=3), limit=_LIMITS)

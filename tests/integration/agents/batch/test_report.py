@@ -3,11 +3,11 @@
 import asyncio
 import uuid
 from html.parser import HTMLParser
+from typing import override
 
 import pytest
 from langgraph.graph import MessagesState
 from pydantic import BaseModel
-from typing_extensions import override
 
 from countermand import Countermand, SagaState, compensable
 from countermand.agents.batch import client as batches

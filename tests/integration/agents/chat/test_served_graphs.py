@@ -9,7 +9,7 @@ import uuid
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NotRequired, cast
+from typing import Annotated, Any, NotRequired, cast, override
 
 import pytest
 from langchain.agents import create_agent
@@ -20,7 +20,6 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
-from typing_extensions import override
 
 from countermand import (
     Countermand,
@@ -391,7 +390,7 @@ async def test_an_entrypoint_holds_a_conversation(sagas: Countermand, desk: Desk
             book(interrupt("What else?") if wish == "more" else wish).result()
         return "Done."
 
-    def messages(said: "list[AnyMessage]") -> list[AnyMessage]:
+    def messages(said: list[AnyMessage]) -> list[AnyMessage]:
         return [*said, AIMessage(text(said[-1].text))]
 
     def state(given: MessagesState) -> MessagesState:

@@ -12,7 +12,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NotRequired, TypedDict, cast
+from typing import Annotated, Any, NotRequired, TypedDict, cast, override
 
 import pytest
 from langchain.agents.middleware import AgentState, after_model
@@ -32,7 +32,6 @@ from langgraph.types import Command, interrupt
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand import Countermand, CountermandError, Policy, Principal, compensable, read_only
 from countermand.agents.chat.client import SessionClosed
@@ -304,7 +303,7 @@ def calling(declared: Any, *args: str) -> Any:
     return node
 
 
-async def turn_with_a_loss(sagas: Countermand, graph: Any, gate: Gate) -> tuple[str, "asyncio.Task[Any]"]:
+async def turn_with_a_loss(sagas: Countermand, graph: Any, gate: Gate) -> tuple[str, asyncio.Task[Any]]:
     chat = sagas.chat(sagas.serve(graph, name="travel"))
     saying = asyncio.create_task(chat.asay("go"))
     await asyncio.to_thread(gate.reached.wait)

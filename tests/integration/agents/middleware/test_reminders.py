@@ -4,7 +4,7 @@
 """An agent that stops halfway through an ``all_or_none`` group is reminded, unless it has a reason to stop."""
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 import pytest
 from langchain.agents import create_agent
@@ -13,7 +13,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 from pydantic import Field
-from typing_extensions import override
 
 from countermand import Countermand, Policy, SagaRolledBack, abort_transaction, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptExpectation, ScriptStep

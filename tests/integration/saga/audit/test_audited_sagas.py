@@ -4,12 +4,12 @@ import dataclasses
 from collections.abc import AsyncGenerator, Callable
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import override
 
 import pytest
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
-from typing_extensions import override
 
 from countermand import Policy, SagaState
 from countermand.agents.chat.client import ChatClient

@@ -7,13 +7,12 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from random import Random
-from typing import Any
+from typing import Any, override
 
 import pytest
 from temporalio.bridge.proto.activity_result import ActivityResolution
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand import Countermand, SagaRolledBack, SagaState, StepContext
 from countermand.saga.client.engine import ClientEngine

@@ -76,7 +76,7 @@ class Order:
     handle: WorkflowHandle[PlannedSaga, SagaReport]
 
     @classmethod
-    async def start(cls, env: SagaEnv, tool: str, *then: PlannedStep, **args: float) -> "Order":
+    async def start(cls, env: SagaEnv, tool: str, *then: PlannedStep, **args: float) -> Order:
         return cls(env, await env.start_plan(ROOM, PlannedStep(tool=tool, args={**args}), *then))
 
     @property

@@ -27,7 +27,7 @@ OUTAGE = ToolUnavailable("the shop is down", retry_after=timedelta(milliseconds=
 class Shop:
     """Has one order. Each of ``events`` happens at one request of its kind, in turn."""
 
-    def __init__(self, **events: list[Callable[["Shop"], None]]) -> None:
+    def __init__(self, **events: list[Callable[[Shop], None]]) -> None:
         self.status = "none"
         self.is_paid = False
         self._events = events

@@ -185,7 +185,7 @@ class Customer:
     script: Script
     ids: asyncio.Future[dict[str, str]]
 
-    async def converse(self, plan: Plan, other: "Customer") -> None:
+    async def converse(self, plan: Plan, other: Customer) -> None:
         """Place the order; then make the chosen calls, with ids of this conversation or of the other one."""
         session, (chosen, end) = self.talk.chat.session, plan
         order = ORDER | {"hostname": f"{session}.example.dev", "load_balancers": 1}

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import replace
-from typing import Any
+from typing import Any, override
 
 import pytest
 from temporalio.client import (
@@ -15,7 +15,6 @@ from temporalio.client import (
     WorkflowFailureError,
     WorkflowHandle,
 )
-from typing_extensions import override
 
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.operations import ResidualAction, ResidualDecision, decide

@@ -3,13 +3,12 @@
 import uuid
 from collections.abc import AsyncGenerator
 from dataclasses import replace
-from typing import Any
+from typing import Any, override
 
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.client import Client, Interceptor, OutboundInterceptor, StartWorkflowInput, WorkflowHandle
-from typing_extensions import override
 
 from countermand import Countermand, SagaState
 from countermand.saga.client.resuming import reopen_for_run

@@ -61,7 +61,7 @@ class LoggedWrite:
     saga: str = ""
     step_no: int = 0
 
-    def overwrites(self, earlier: "LoggedWrite") -> bool:
+    def overwrites(self, earlier: LoggedWrite) -> bool:
         """Whether it conflicts with the undo of an earlier write."""
         are_patches = self.verb == earlier.verb == "patch"
         return self.key == earlier.key and not (are_patches and self.fields.keys().isdisjoint(earlier.fields))

@@ -6,12 +6,11 @@ from contextlib import aclosing, closing, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
-from typing_extensions import override
 
 from countermand import CountermandError
 from countermand.agents.chat.client import ChatClient, SessionClosed

@@ -229,7 +229,7 @@ def python(name: str, call: Callable[[Agency, Order, Caller], Awaitable[object]]
     async def attempt(agency: Agency, order: Order, caller: Caller) -> bool:
         try:
             await call(agency, order, caller)
-        except (AccessDenied, NotRevocable, SagaNotFound):
+        except AccessDenied, NotRevocable, SagaNotFound:
             return False
         return True
 

@@ -38,7 +38,7 @@ class Agency:
     requests: int = 0
     sold_out: str = "nothing"
     bug: Bug | None = None
-    numbers: "count[int]" = field(default_factory=lambda: count(101))
+    numbers: count[int] = field(default_factory=lambda: count(101))
 
     def state(self) -> dict[str, str]:
         return self.rows

@@ -62,7 +62,7 @@ class Shop:
     """Its log has every call of a model, a tool or an undo."""
 
     log: list[str] = field(default_factory=list[str])
-    numbers: "count[int]" = field(default_factory=lambda: count(41))
+    numbers: count[int] = field(default_factory=lambda: count(41))
 
     def tools(self, refusals: tuple[type[Exception], ...] = (SoldOut,)) -> list[BaseTool]:
         @tool

@@ -5,7 +5,7 @@
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, override
 
 import pytest
 from langchain.agents import create_agent
@@ -18,7 +18,6 @@ from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
-from typing_extensions import override
 
 from countermand import Call, Countermand, CountermandError, FrozenModel, SagaRolledBack, StepContext, compensable
 from countermand.testing import ScriptedModel

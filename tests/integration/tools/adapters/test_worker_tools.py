@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
 from langchain.agents import create_agent
@@ -16,7 +16,6 @@ from langchain_core.tools import BaseTool
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.prebuilt import ToolNode
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand import Countermand, FrozenModel, SagaRolledBack, Toolset, compensable
 from countermand.saga.model.toolset import bound

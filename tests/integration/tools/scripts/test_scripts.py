@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, override
 
 import pytest
 from langchain.agents import create_agent
@@ -19,7 +19,6 @@ from langchain_core.tools import InjectedToolArg, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy
-from typing_extensions import override
 
 from countermand import (
     Countermand,

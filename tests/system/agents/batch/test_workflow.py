@@ -6,11 +6,11 @@ from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from typing import override
 
 import pytest
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 from temporalio.service import RPCError, RPCStatusCode
-from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches

@@ -1,7 +1,7 @@
 """Conversations that outgrow their model's window, with LangChain's ``SummarizationMiddleware``."""
 
 import json
-from typing import Any, Self
+from typing import Any, Self, override
 from uuid import uuid4
 
 from langchain.agents.middleware import SummarizationMiddleware
@@ -11,7 +11,6 @@ from langchain_core.messages import AIMessage, BaseMessage, SystemMessage, ToolM
 from langchain_core.messages.tool import tool_call
 from langchain_core.outputs import ChatGeneration, ChatResult
 from temporalio.client import Client
-from typing_extensions import override
 
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest

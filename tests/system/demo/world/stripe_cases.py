@@ -1,7 +1,6 @@
 """Stripe's documented payment behaviours, and which test file covers each."""
 
 from collections.abc import Callable, Collection
-from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
 
@@ -10,8 +9,6 @@ from tests.support.providers.world_caller import Caller, parsed
 
 PREFIXES = ("idem-", "ref-", "cap-", "can-", "err-01", "err-02")
 """Prefixes of the behaviour ids. One test file covers each prefix."""
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
 
 class Behaviour(BaseModel):
@@ -43,7 +40,7 @@ class Coverage:
         self._prefixes = prefixes
         self._tested = set(unsupported)
 
-    def covers(self, *behaviours: str) -> Callable[[FunctionT], FunctionT]:
+    def covers[FunctionT: Callable[..., object]](self, *behaviours: str) -> Callable[[FunctionT], FunctionT]:
         self._tested.update(behaviours)
         return lambda test: test
 

@@ -3,11 +3,11 @@
 """An agent with a bad prompt: it retitles the issue whose number it is sent, on Gitea or else in a database."""
 
 import os
+from typing import override
 
 import psycopg
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
-from typing_extensions import override
 
 from countermand import Call, Countermand, restorable
 from countermand.testing import OfflineModel

@@ -87,7 +87,7 @@ class Commands:
         self._environment = {**os.environ, **environment, "PYTHONPATH": str(ROOT), "COUNTERMAND_APP": f"{APP}:agent"}
         self._worker = self._start("worker", stdout=subprocess.DEVNULL)
 
-    def _start(self, *arguments: str, stdout: int) -> "subprocess.Popen[bytes]":
+    def _start(self, *arguments: str, stdout: int) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "countermand", *arguments]
         return subprocess.Popen(command, env=self._environment, stdout=stdout, process_group=0)
 

@@ -3,11 +3,10 @@
 import typing
 from collections.abc import Callable
 from dataclasses import make_dataclass
-from typing import Any, TypedDict, cast
+from typing import Any, ReadOnly, TypedDict, cast
 
 import pytest
 from pydantic import BaseModel, Field, create_model
-from typing_extensions import ReadOnly
 
 from countermand import Principal
 from countermand.agents.chat.runtime_context import context_for, with_line_values

@@ -1,6 +1,7 @@
 """The table of calls does no more for a saga's last step than for its first ones."""
 
 import cProfile
+from types import CodeType
 
 from countermand.agents.langgraph.table.rows import CallSite
 from countermand.agents.langgraph.table.run_state import RunState
@@ -23,9 +24,9 @@ def python_calls_of_step(number: int) -> int:
     state = RunState()
     for earlier in range(number):
         make_step(state, earlier)
-    with cProfile.Profile(builtins=False) as profile:
+    with cProfile.Profile() as profile:
         make_step(state, number)
-    return sum(entry.callcount for entry in profile.getstats())
+    return sum(entry.callcount for entry in profile.getstats() if isinstance(entry.code, CodeType))
 
 
 def test_a_step_calls_no_python_function_for_each_earlier_step() -> None:

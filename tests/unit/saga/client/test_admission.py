@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import wraps
-from typing import ParamSpec
 
 import pytest
 
@@ -13,10 +12,8 @@ from countermand.saga.client.admission import MAX_WAITING, AdmissionController
 from countermand.saga.client.run_throttle import LONG_BACKLOG, RunThrottle
 from tests.support.temporal.clock import VirtualTimeLoop
 
-P = ParamSpec("P")
 
-
-def in_simulated_time(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, None]:
+def in_simulated_time[**P](test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, None]:
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:

@@ -22,7 +22,7 @@ VALUES: some.SearchStrategy[JsonValue] = some.recursive(
 def test_canonical_json_is_that_of_rfc_8785(value: JsonValue) -> None:
     try:
         expected = rfc8785.dumps(value)
-    except (rfc8785.CanonicalizationError, UnicodeEncodeError):
+    except rfc8785.CanonicalizationError, UnicodeEncodeError:
         expected = json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
 
     assert canonical(value) == expected

@@ -186,7 +186,7 @@ class Stop(BaseModel):
     """One stop of a journey."""
 
     place: str
-    then: "Stop | None" = None
+    then: Stop | None = None
 
 
 def test_a_langchain_tool_with_a_recursive_model_is_accepted() -> None:

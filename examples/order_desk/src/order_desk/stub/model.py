@@ -1,9 +1,10 @@
 """The stub: a deterministic chat model that plays the order desk."""
 
+from typing import override
+
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.messages import ToolCall as ModelCall
-from typing_extensions import override
 
 from countermand.agents import ModelUnavailable
 from countermand.testing import OfflineModel

@@ -63,7 +63,7 @@ class Draft(FrozenModel):
             }
         return {}
 
-    def changed_from(self, before: "Draft") -> set[str]:
+    def changed_from(self, before: Draft) -> set[str]:
         """The fields whose value differs from before; a count that was not mentioned is 1."""
         ones = dict.fromkeys(_COUNTS - before.unclear, 1)
         now = {**dict.fromkeys(_COUNTS - self.unclear, 1), **self.values()}

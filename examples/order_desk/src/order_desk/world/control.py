@@ -1,11 +1,10 @@
 """Control API of the simulator: its state, faults, seed data and clock."""
 
-from typing import get_args
+from typing import get_args, override
 from uuid import uuid4
 
 from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
-from typing_extensions import override
 
 from order_desk.world import cloud, dns, faults, inventory, ledger, mail, payments, support
 from order_desk.world.errors import ApiError

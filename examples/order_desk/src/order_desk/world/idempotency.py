@@ -37,7 +37,7 @@ class KeyRow(Base, kw_only=True):
     buried_at: Mapped[float | None] = mapped_column(default=None)
 
     @property
-    def response(self) -> "RawResponse | None":
+    def response(self) -> RawResponse | None:
         """The stored response."""
         if self.status is None or self.content is None:
             return None

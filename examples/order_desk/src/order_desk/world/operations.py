@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel
 from sqlalchemy import select
@@ -15,10 +15,6 @@ from order_desk.world.errors import missing
 from order_desk.world.ledger import ActiveEffect, Direction, LedgerRow
 from order_desk.world.models.common import ById, Money, Page, Paging, Undo, WireModel
 from order_desk.world.settings import Settings
-
-BodyT = TypeVar("BodyT", bound=BaseModel)
-ModelT = TypeVar("ModelT", bound=BaseModel)
-RowT = TypeVar("RowT", bound=ResourceRow)
 
 
 class AccountRow(Base, kw_only=True):
@@ -114,7 +110,7 @@ class OperationInfo(WireModel):
     fenced: bool
 
 
-def effect(
+def effect[BodyT: BaseModel](
     name: str,
     body: type[BodyT],
     run: Callable[[Call, BodyT], BaseModel],
@@ -126,7 +122,7 @@ def effect(
     return Operation(name=name, method="POST", effect=True, body=body, run=run, undoes=undoes, keyed=keyed)
 
 
-def read(
+def read[BodyT: BaseModel](
     name: str,
     body: type[BodyT],
     run: Callable[[Call, BodyT], BaseModel],
@@ -148,7 +144,7 @@ def get_and_list(
     )
 
 
-def all_rows(session: Session, row: type[RowT]) -> Sequence[RowT]:
+def all_rows[RowT: ResourceRow](session: Session, row: type[RowT]) -> Sequence[RowT]:
     """All resources of a table, oldest first."""
     return session.scalars(select(row).order_by(row.seq)).all()
 
@@ -159,7 +155,7 @@ def resource_id(prefix: str, call: Call) -> str:
     return f"{prefix}_{digest[:20]}"
 
 
-def by_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
+def by_id[RowT: ResourceRow](call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
     """The resource with this id. Raises ``ApiError`` if it does not exist."""
     stored = call.session.scalar(select(row).where(row.id == identity))
     if stored is None:
@@ -167,7 +163,7 @@ def by_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
     return stored
 
 
-def by_own_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
+def by_own_id[RowT: ResourceRow](call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
     """As ``by_id``, but another account's resource is reported as missing, as Stripe does."""
     owner = call.session.get(AccountRow, identity)
     if call.account and owner is not None and owner.account != call.account:
@@ -175,14 +171,16 @@ def by_own_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
     return by_id(call, row, kind, identity)
 
 
-def undo_target(call: Call, row: type[RowT], kind: str, undo: Undo) -> RowT | None:
+def undo_target[RowT: ResourceRow](call: Call, row: type[RowT], kind: str, undo: Undo) -> RowT | None:
     """The resource that an undo names, or None if the call with that key never created one."""
     if undo.id is not None:
         return by_id(call, row, kind, undo.id)
     return call.session.scalar(select(row).where(row.key == undo.original_key))
 
 
-def _page(call: Call, row: type[RowT], kind: str, model: type[ModelT], paging: Paging) -> Page[ModelT]:
+def _page[RowT: ResourceRow, ModelT: BaseModel](
+    call: Call, row: type[RowT], kind: str, model: type[ModelT], paging: Paging
+) -> Page[ModelT]:
     """One page of resources, oldest first."""
     query = select(row).order_by(row.seq).limit(paging.limit + 1)
     if paging.after is not None:

@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import override
 
 import uvicorn
-from typing_extensions import override
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from order_desk.world.app import create_app

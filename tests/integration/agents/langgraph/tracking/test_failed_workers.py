@@ -6,12 +6,12 @@ import asyncio
 from concurrent.futures import BrokenExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
+from typing import override
 
 import pytest
 from langchain.agents import create_agent
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
-from typing_extensions import override
 
 from countermand import Call, Countermand, SagaReport, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel, until

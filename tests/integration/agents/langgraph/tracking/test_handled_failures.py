@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, Self, override
 
 import httpx
 import pytest
@@ -19,7 +19,6 @@ from langgraph import prebuilt
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.types import Command, interrupt
-from typing_extensions import override
 
 from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, ToolRefused, compensable
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain

@@ -3,7 +3,7 @@
 """The model calls of a user's graph: audit entries, usage, cut answers and summaries."""
 
 from collections.abc import Iterable
-from typing import Any, Self
+from typing import Any, Self, override
 
 import pytest
 from langchain.agents import create_agent
@@ -15,7 +15,6 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from pydantic import Field
-from typing_extensions import override
 
 from countermand import Countermand, SagaReport, SagaRolledBack
 from countermand.saga.audit.database import read_log

@@ -5,7 +5,7 @@
 import socket
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -16,7 +16,6 @@ from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command, interrupt
-from typing_extensions import override
 
 from countermand import Countermand
 from countermand.settings import Settings

@@ -1,12 +1,9 @@
 """Models shared by all providers: money, names, undo, probes and pages."""
 
 import re
-from typing import Annotated, Generic, Literal, Self, TypeVar
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, model_validator
-
-ItemT = TypeVar("ItemT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
 
 _LABEL = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 
@@ -60,7 +57,7 @@ class Paging(WireModel):
     after: str | None = None
 
 
-class Page(WireModel, Generic[ItemT]):
+class Page[ItemT: BaseModel](WireModel):
     """One page. Pass ``next`` as ``after`` to get the next page; None on the last page."""
 
     data: list[ItemT]
@@ -80,7 +77,7 @@ class Undo(WireModel):
         return self
 
 
-class UndoResponse(WireModel, Generic[ResultT]):
+class UndoResponse[ResultT: BaseModel](WireModel):
     """The outcome of an undo; ``noop`` means that there was nothing to undo."""
 
     outcome: Literal["done", "noop"]

@@ -1,7 +1,6 @@
 """The simulated providers' objects, stored as the JSON that their interfaces return."""
 
 import hashlib
-from typing import TypeVar
 
 from pydantic import BaseModel
 from sqlalchemy import select
@@ -16,9 +15,6 @@ class StoredObject(BaseModel):
     """An object of a provider; its class names its kind."""
 
     id: str
-
-
-ObjectT = TypeVar("ObjectT", bound=StoredObject)
 
 
 class ObjectRow(Base, kw_only=True):
@@ -62,7 +58,7 @@ class Store:
         seed = f"{self.call.operation} {self.call.key} {self.call.now}"
         return f"{prefix}{separator}{hashlib.sha256(seed.encode()).hexdigest()[:17]}"
 
-    def find(self, model: type[ObjectT], identity: str) -> ObjectT | None:
+    def find[ObjectT: StoredObject](self, model: type[ObjectT], identity: str) -> ObjectT | None:
         """The object with this id."""
         row = self._row(model, identity)
         return model.model_validate_json(row.content) if row and row.created_at <= self._latest else None
@@ -80,7 +76,7 @@ class Store:
         if row := self._row(type(stored), stored.id):
             self.call.session.delete(row)
 
-    def all(self, model: type[ObjectT]) -> list[ObjectT]:
+    def all[ObjectT: StoredObject](self, model: type[ObjectT]) -> list[ObjectT]:
         """All objects of a kind, newest first."""
         query = select(ObjectRow).where(ObjectRow.kind == model.__name__, ObjectRow.created_at <= self._latest)
         rows = self.call.session.scalars(query.order_by(ObjectRow.seq.desc()))

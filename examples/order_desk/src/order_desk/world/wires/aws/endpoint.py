@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from botocore.model import OperationModel
 from fastapi import Request, Response
@@ -19,8 +19,6 @@ from order_desk.world.wires.aws.models import Aws
 from order_desk.world.wires.aws.protocol import AwsFailure, decode, encode, encode_error
 from order_desk.world.wires.store import Store
 
-ParamsT = TypeVar("ParamsT", bound=Aws)
-
 SERVICES = {"ec2": "ec2", "elasticloadbalancing": "elbv2", "route53": "route53"}
 """Botocore's names of the services, by their names in signatures."""
 
@@ -29,7 +27,7 @@ _XML = {"Content-Type": "text/xml"}
 
 
 @dataclass(frozen=True)
-class Operation(Generic[ParamsT]):
+class Operation[ParamsT: Aws]:
     """One operation, and the key of the step that calls it."""
 
     name: str

@@ -1,14 +1,11 @@
 """Base classes of AWS's requests and responses: fields are named as in AWS's documentation."""
 
 from datetime import UTC, datetime
-from typing import TypeVar
 
 from pydantic import BaseModel, ConfigDict
 from pydantic.alias_generators import to_pascal
 
 from order_desk.world.wires.aws.protocol import AwsFailure
-
-ItemT = TypeVar("ItemT")
 
 KEY_TAG = "countermand:key"
 """The tag by which the ledger names the step that made a resource."""
@@ -48,7 +45,7 @@ def timestamp(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def page(items: list[ItemT], token: str | None, size: int) -> tuple[list[ItemT], str | None]:
+def page[ItemT](items: list[ItemT], token: str | None, size: int) -> tuple[list[ItemT], str | None]:
     """One page of a list, and the token of the next."""
     start = int(token) if token and token.isdecimal() else 0
     if token and not token.isdecimal():

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from fastapi import Request, Response
 from pydantic import BaseModel, JsonValue, ValidationError
@@ -32,7 +32,6 @@ from order_desk.world.wires.stripe.refunds import (
     read_refund,
 )
 
-ParamsT = TypeVar("ParamsT", bound=Params)
 Found = StoredObject | Sequence[StoredObject]
 
 _GATEWAY = {429, 502, 503, 504}
@@ -51,7 +50,9 @@ class Operation:
     run: Callable[[Store, str, Any], Found]
 
 
-def _operation(name: str, route: str, params: type[ParamsT], run: Callable[[Store, str, ParamsT], Found]) -> Operation:
+def _operation[ParamsT: Params](
+    name: str, route: str, params: type[ParamsT], run: Callable[[Store, str, ParamsT], Found]
+) -> Operation:
     method, path = route.split()
     return Operation(f"stripe.{name}", method, re.compile(path.replace(":id", r"(\w+)")), params, run)
 
