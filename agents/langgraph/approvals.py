@@ -25,7 +25,7 @@ from typing import Annotated, Any, Literal, Self, cast
 from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field
 
-from countermand.agents.langgraph.internals import names_interrupts, new_interrupt
+from countermand.agents.langgraph.internals import is_unaddressed_answer, names_interrupts, new_interrupt
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, first_difference
 from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest
@@ -185,8 +185,7 @@ def addressed(command: Command[Any], pending: Sequence[Interrupt]) -> Command[An
     Raises:
         ValueError: Several interrupts are ``pending``, so that the answer could be meant for any; or none is.
     """
-    if command.resume is None or names_interrupts(command):
-        # The command has no answer, or has the ids already.
+    if not is_unaddressed_answer(command):
         return command
     if not pending:
         raise ValueError("the run's question has been answered already: send a new message, or None to continue it")

@@ -263,6 +263,11 @@ def names_interrupts(given: object) -> TypeGuard[Command[Any]]:
     return all(_INTERRUPT_ID.fullmatch(str(key)) for key in resume_values)
 
 
+def is_unaddressed_answer(given: object) -> bool:
+    """Whether a run's input has a resume value without an interrupt id."""
+    return isinstance(given, Command) and given.resume is not None and not names_interrupts(cast("object", given))
+
+
 def without_stale_resume_values(command: Command[Any], pending: Iterable[Interrupt]) -> Command[Any]:
     """Disable a command's resume values for interrupts that are no longer ``pending``.
 

@@ -29,6 +29,7 @@ from countermand.agents.langgraph.builtin_tools import takes_while_pending
 from countermand.agents.langgraph.internals import (
     LENIENT_RESUME,
     configured,
+    is_unaddressed_answer,
     names_interrupts,
     with_first_write,
     without_stale_resume_values,
@@ -440,17 +441,16 @@ class SagaResolver:
         return saga_ref
 
     async def _address_resume_value(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
-        """Key an approval or a turn's message by its interrupt id, so that no other ``interrupt()`` consumes it."""
+        """Keep an answer without an id from being consumed by another ``interrupt()`` than the one that it is for."""
         # After ``_withdraw_text_approvals``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
         has_withdrawn_approval = not all(origin.listed.values())
         is_in_chat = origin.revisions and origin.is_paused_here and len(origin.interrupts) == 1
-        if not (has_withdrawn_approval or is_in_chat or any(map(is_approval, origin.interrupts))):
-            return
-        if isinstance(self.input, Command):
+        # Any other answer stays as it is, because the ids in a subgraph without checkpoints change with each run.
+        needs_id = has_withdrawn_approval or is_in_chat or any(map(is_approval, origin.interrupts))
+        if needs_id and isinstance(self.input, Command):
             self.input = addressed(self.input, origin.interrupts)
-        if origin.has_unaddressed_resume:
-            # The checkpoint still has an earlier resume value without an id. A value with an id does not replace it, so
-            # the task's next ``interrupt()`` would get it again.
+        if origin.has_unaddressed_resume and origin.listed and not is_unaddressed_answer(self.input):
+            # LangGraph keeps an answer without an id until another replaces it, and gives it to the next question too.
             await self.thread.clear_resume_value(caller)
 
     async def _check_release(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:

@@ -5,6 +5,7 @@ import uuid
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import task
 from langgraph.types import Command, interrupt
 
 from countermand import CountermandError
@@ -87,3 +88,41 @@ def test_each_turn_of_a_chat_has_a_first_question(sagas):
         agent.invoke(Command(resume=message), THREAD)
 
     assert desk.booked == ["seat", "seat"]
+
+
+@pytest.mark.parametrize("then", ["by id", "no answer"])
+def test_an_answer_without_an_id_approves_no_later_call_of_its_node(sagas, then):
+    desk = Desk()
+    review = HumanInTheLoopMiddleware({"book": True})
+    subagent = desk.agent("book:seat", "book:meal", "book:yacht", middleware=[review])
+    graph = sagas.wrap(chain(subagent, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    (second,) = graph.invoke(Command(resume=APPROVE), THREAD)["__interrupt__"]
+
+    result = graph.invoke(Command(resume={second.id: APPROVE}) if then == "by id" else None, THREAD)
+
+    assert desk.booked == (["meal", "seat"] if then == "by id" else ["seat"])
+    assert len(result["__interrupt__"]) == 1
+
+
+@pytest.mark.parametrize("by_id", [True, False])
+def test_an_answer_without_an_id_answers_one_question(sagas, by_id):
+    desk = Desk()
+
+    @task
+    def ask(what):
+        if interrupt(f"Book the {what}?") == "yes":
+            desk.book(what)
+
+    def offer(_state):
+        for what in ("seat", "meal", "yacht"):
+            ask(what).result()
+
+    graph = sagas.wrap(chain(offer, checkpointer=InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    (second,) = graph.invoke(Command(resume="yes"), THREAD)["__interrupt__"]
+
+    result = graph.invoke(Command(resume={second.id: "no"} if by_id else "no"), THREAD)
+
+    assert desk.booked == ["seat"]
+    assert [question.value for question in result["__interrupt__"]] == ["Book the yacht?"]
