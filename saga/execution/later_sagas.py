@@ -56,9 +56,12 @@ async def harmed_sagas(tool: ToolSpec, saga: ClosedSaga, step: RecordedStep) -> 
         return {"open": "a later saga, which has not ended yet, holds its lock"}
 
     harmed: dict[str, str] = {}
-    for saga_id, execution in await records.ended_after(client, saga, effect.terms, effect.id_terms):
+    # A lock is held until its saga ends, but an id can be used as soon as its step has returned.
+    with_object = dict.fromkeys(await records.ended_after(client, saga, effect.terms), True)
+    with_id = dict.fromkeys(await records.ended_since_start(saga, effect.id_terms), False)
+    for (saga_id, execution), may_share_object in (with_id | with_object).items():
         later = await read_closed(client, saga_id, execution)
-        if later and (user := await effect.user_in(later)):
+        if later and (user := await effect.user_in(later, may_share_object=may_share_object)):
             harmed[saga_mark(user.call)] = _objection(user, step)
         if len(harmed) == MOST_HARMED:
             break
@@ -117,14 +120,14 @@ class _Effect:
         kinds = {*self._kinds.values()} or {id_.kind for id_ in returned}
         return {id_ for id_ in returned - given if id_.kind in kinds and id_.value not in arguments}
 
-    async def user_in(self, saga: ClosedSaga) -> RecordedStep | None:
+    async def user_in(self, saga: ClosedSaga, *, may_share_object: bool) -> RecordedStep | None:
         """The first step of a later saga that relies on this effect."""
         steps = await _standing_steps(activity.client(), saga)
         # If an order is sent twice, the second saga only repeats the first. Both are the same order.
         if steps:
             steps = [*steps, *saga.repeated]
         for step in steps:
-            shares_object = not self.terms.isdisjoint(effect_terms(step, saga.task_queue))
+            shares_object = may_share_object and not self.terms.isdisjoint(effect_terms(step, saga.task_queue))
             relies = self._is_named_by(step) or (shares_object and await _share_a_field(self._step, step))
             if relies and not (self._can_probe(saga, step) and await _is_undone_by_hand(step)):
                 return step

@@ -331,10 +331,7 @@ def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Selec
 
 
 def ended_after(saga: ClosedSaga) -> Select[str, str]:
-    """Build the query for the sagas of all tenants that first closed after a saga, and were not undone; oldest first.
-
-    A record has only the time of its last closing, which may be that of a revocation. So this asks its versions.
-    """
+    """Build the query for the sagas of all tenants that first closed after a saga, and were not undone."""
     own = aliased(RecordRow)
     version = aliased(RecordVersionRow)
     committed = (
@@ -343,7 +340,18 @@ def ended_after(saga: ClosedSaga) -> Select[str, str]:
         .where(own.saga == saga.id, own.execution == _execution_of(saga))
         .scalar_subquery()
     )
-    has_closed_before = exists().where(RecordVersionRow.record == RecordRow.id, RecordVersionRow.decided <= committed)
+    return _first_closed_after(committed)
+
+
+def ended_since_start(saga: ClosedSaga) -> Select[str, str]:
+    """Like ``ended_after``, and with the other sagas that closed while this one was running."""
+    is_other = (RecordRow.saga != saga.id) | (RecordRow.execution != _execution_of(saga))
+    return _first_closed_after(microseconds(saga.started)).where(is_other)
+
+
+def _first_closed_after(time: int | ColumnElement[int]) -> Select[str, str]:
+    # A record has only the time of its last closing, which may be that of a revocation. So this asks its versions.
+    has_closed_before = exists().where(RecordVersionRow.record == RecordRow.id, RecordVersionRow.decided <= time)
     return (
         select(RecordRow.saga, RecordRow.execution)
         .where(RecordRow.state != SagaState.COMPENSATED, ~has_closed_before)

@@ -309,21 +309,23 @@ class SagaRecordStore(ClosedSagaStore):
         """Whether any saga that matches these filters acts for a user, and was not undone."""
         return bool(await self._rows(statements.of_users(scope, filters, since=self._expiry_cutoff()).limit(1)))
 
-    async def ended_after(
-        self, client: Client, saga: ClosedSaga, effects: Collection[str], ids: Collection[str]
-    ) -> list[Row[str, str]]:
-        """Find the sagas that have ended after a saga, were not undone, and have one of these terms.
+    async def ended_after(self, client: Client, saga: ClosedSaga, effects: Collection[str]) -> list[Row[str, str]]:
+        """Find the sagas that have ended after a saga, were not undone, and have one of these ``effect_terms``.
 
-        Returns the id and the execution of each. ``effects`` are ``effect_terms``, and ``ids`` are terms of ids.
+        Returns the id and the execution of each.
         """
         later = statements.ended_after(saga)
-        found = [*await self._rows(later.where(statements.has_any([*effects, *ids])))]
+        found = [*await self._rows(later.where(statements.has_any(effects)))]
 
         # The search for records that lack a term reads all later ones, so it runs only if there may be any.
         if effects and await self._last_unindexed_end() >= microseconds(saga.started):
             unindexed = await self._rows(later.where(statements.lacks(HAS_EFFECT_TERMS)))
             found += [row for row in unindexed if (await self._read_effect_terms(client, *row)).intersection(effects)]
         return found
+
+    async def ended_since_start(self, saga: ClosedSaga, terms: Collection[str]) -> Sequence[Row[str, str]]:
+        """Like ``ended_after``, for other search terms, and with the sagas that ended while this one was running."""
+        return await self._rows(statements.ended_since_start(saga).where(statements.has_any(terms)))
 
     async def is_locked_by_open_saga(self, client: Client, locks: Collection[str]) -> bool:
         """Whether a saga holds one of these locks, and has no record yet."""

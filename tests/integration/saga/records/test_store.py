@@ -84,7 +84,7 @@ async def test_later_sagas_are_found_by_their_locks(client: Client, log: AuditLo
     records = await records_with(client, log)
 
     revoked = sagas["revoked"]
-    found = await records.ended_after(client, revoked, effect_terms(revoked.steps[0], "q"), ())
+    found = await records.ended_after(client, revoked, effect_terms(revoked.steps[0], "q"))
 
     assert [saga_id for saga_id, _ in found] == ["later"]
 

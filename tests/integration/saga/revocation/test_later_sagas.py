@@ -5,6 +5,7 @@ import sqlite3
 import uuid
 from collections import Counter
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -400,6 +401,25 @@ def test_a_later_saga_that_is_still_open_is_seen(shop: Shop) -> None:
 
     agent.invoke(Command(resume="no"), thread)
     assert (shop.provider.cart, shop.provider.subscriptions) == (["lamp", "lamp"], {"news"})
+
+
+@pytest.mark.parametrize(("meanwhile", "outcome"), [("wrap_order:1", "conflict"), ("order greet:1", "undo")])
+def test_a_saga_that_has_used_an_id_is_seen_although_it_has_ended_first(shop: Shop, meanwhile: str, outcome: str):
+    @compensable(undo=lambda _: shop.provider.orders.update({1: "cancelled"}), undo_by="id")
+    def preorder() -> dict[str, int]:
+        """Order without a lock."""
+        shop.provider.orders[1] = "placed"
+        return {"order_id": 1}
+
+    shop.sagas.add(preorder)
+    with ThreadPoolExecutor() as other_thread, shop.sagas.transaction(principal=ADA) as first:
+        preorder()
+        other = other_thread.submit(shop.commit, meanwhile).result()
+
+    assert outcomes(shop.preview(id=first.id)) == [outcome]
+    shop.revoke(other)
+    assert (shop.revoke(first.id), shop.provider.extras) == ("compensated", set())
+    assert "placed" not in shop.provider.orders.values()
 
 
 def _agent_of(shop: Shop, **options: Any) -> Any:
