@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import is_dataclass, replace
 from datetime import datetime, time
 from decimal import Decimal
-from typing import Any, get_args, get_origin
+from typing import Any
 
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime, RootModel
 from typing_extensions import is_typeddict
@@ -19,6 +19,7 @@ from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.policy.ownership import fields_of
 from countermand.tools.call import defaults_of
 from countermand.tools.options import ToolOptions
+from countermand.tools.type_hints import hints_in
 
 _ADVISE_TEMPLATE = 'name its values as in "order:{args.order_id}" or "cart:{principal.user}"'
 
@@ -115,8 +116,10 @@ def _holds_records(hint: object) -> bool:
 
     A dict of them does not count, because its own keys name the locks.
     """
-    if get_origin(hint):
-        return get_origin(hint) not in {dict, Mapping} and any(map(_holds_records, get_args(hint)))
+    return any(map(_is_record, hints_in(hint, not_within=(dict, Mapping))))
+
+
+def _is_record(hint: object) -> bool:
     if is_dataclass(hint) or is_typeddict(hint):
         return True
     return isinstance(hint, type) and issubclass(hint, BaseModel) and not issubclass(hint, RootModel)
@@ -156,7 +159,7 @@ def _may_be_collection(schema: Mapping[str, Any], definitions: Mapping[str, Any]
 def _has_many_spellings(hint: object) -> bool:
     """Whether equal values of a type can differ in JSON, by trailing zeros or by their time zones."""
     kinds = (Decimal, datetime, time, AwareDatetime, FutureDatetime, PastDatetime)
-    return hint in kinds or any(map(_has_many_spellings, get_args(hint)))
+    return any(part in kinds for part in hints_in(hint))
 
 
 # Ids and untrusted text.

@@ -12,7 +12,8 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import ListedEffect, MoneyMove, ProbeBy
 from countermand.tools.call import Call
-from countermand.tools.callbacks import Function, signature_of
+from countermand.tools.callbacks import Function
+from countermand.tools.type_hints import signature_of
 
 
 def _takes_call(function: Function) -> Function:

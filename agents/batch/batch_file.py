@@ -135,6 +135,8 @@ def read_batch(content: bytes, wording: Wording, *, name: str, encoding: str = "
     except BatchInvalid as error:
         where = name if error.number is None else f"{name}:{error.number}"
         raise BatchInvalid(f"{where}: {_storable(str(error))}") from error
+    except RecursionError:
+        raise BatchInvalid(f"{name}: a value is nested too deeply: flatten it") from None
 
 
 def fields_in(templates: Iterable[str]) -> list[str]:

@@ -134,8 +134,6 @@ def _read_jsonl(text: str, needed: set[str]) -> Sheet:
             if not line.lstrip().startswith("{"):
                 raise json.JSONDecodeError("Expecting '{'", line, 0)
             record: dict[str, JsonValue] = _JSON.decode(line)
-        except RecursionError:
-            raise BatchInvalid("the line is no JSON object (it is nested too deeply): flatten it", number) from None
         except ValueError as error:
             reason = f"{error.msg}, at character {error.pos + 1}" if isinstance(error, json.JSONDecodeError) else error
             advice = "write one on each line; jq -c '.[]' converts an array"

@@ -34,7 +34,7 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.tools.adapters.internals import code_of, parse
 from countermand.tools.adapters.saga_tool import ToolInvocation
-from countermand.tools.callbacks import signature_of
+from countermand.tools.type_hints import signature_of
 
 _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 """The fields of an agent's state that differ when LangGraph runs a task again."""

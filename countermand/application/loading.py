@@ -28,8 +28,8 @@ from countermand.application.names import LONGEST_ID, module_at, name_after, tas
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.settings import Settings
-from countermand.tools.callbacks import signature_of
 from countermand.tools.loading import APP_VARIABLE, import_named
+from countermand.tools.type_hints import signature_of
 
 _CLOSE_WITHIN = 10.0
 """Seconds that an exit waits for a factory's context manager."""

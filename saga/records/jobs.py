@@ -26,7 +26,7 @@ _REQUESTS_PER_QUERY = 2_000
 Columns = Mapping[str, object]
 
 STORED_ITEM = (JobItemRow.position, JobItemRow.account, JobItemRow.may_be_outdated, JobItemRow.body)
-type StoredItem = "Row[int, str, bool, bytes]"
+type StoredItem = Row[int, str, bool, bytes]
 
 _RECORD_DIFFERS = exists().where(RecordRow.saga == JobItemRow.saga, RecordRow.state != JobItemRow.saga_state)
 _MARK_OUTDATED = update(JobItemRow).where(_RECORD_DIFFERS).values(may_be_outdated=True)

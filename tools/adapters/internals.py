@@ -26,7 +26,8 @@ from pydantic import Field, SkipValidation
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.tools.callbacks import Function, hints_of, signature_of
+from countermand.tools.callbacks import Function
+from countermand.tools.type_hints import hints_of, signature_of
 
 
 class WrappingTool(BaseTool):

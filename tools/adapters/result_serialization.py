@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from types import NoneType
-from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints, override
+from typing import Any, TypeGuard, cast, get_origin, get_type_hints, override
 
 from langchain_core.documents import Document
 from langchain_core.load import Serializable
@@ -42,6 +42,7 @@ from countermand.saga.model.serialization import EXACT_VALUE, difference
 from countermand.saga.model.types import JsonObject
 from countermand.tools.call import Call
 from countermand.tools.results import ResultSerializer, has_fields_as_dict
+from countermand.tools.type_hints import hints_in
 
 _WRAPPED = "result"
 """The field that holds a value which is not a JSON object."""
@@ -282,20 +283,12 @@ def _declared_classes(annotation: object) -> set[type]:
     classes: set[type] = set()
     hints = [annotation]
     while hints:
-        hint = hints.pop()
-        if isinstance(hint, Enum):
-            # The arguments of a ``Literal`` can be members of an enumeration.
-            hints.append(type(hint))
-        else:
-            hints += get_args(hint)
-
-        # The origin of a generic such as ``Page[Order]`` is ``Page``.
-        origin = get_origin(hint) or hint
-        if not isinstance(origin, type) or origin in classes:
-            continue
-        if _is_restored(origin) or is_typeddict(origin):
-            classes.add(origin)
-            hints += _hints_of_fields(origin)
+        for hint in hints_in(hints.pop()):
+            # The origin of a generic such as ``Page[Order]`` is ``Page``. A ``Literal`` can have members of an enum.
+            kind = type(hint) if isinstance(hint, Enum) else get_origin(hint) or hint
+            if isinstance(kind, type) and kind not in classes and (_is_restored(kind) or is_typeddict(kind)):
+                classes.add(kind)
+                hints += _hints_of_fields(kind)
     return classes
 
 

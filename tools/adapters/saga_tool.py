@@ -49,10 +49,11 @@ from countermand.tools.adapters.internals import (
 )
 from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.call import Call, defaults_of
-from countermand.tools.callbacks import Function, call_function, hints_of, signature_of
+from countermand.tools.callbacks import Function, call_function
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
+from countermand.tools.type_hints import hints_of, signature_of
 
 SCOPE = "__countermand"
 """The ``configurable`` key of a run's ``TransactionScope``. LangGraph does not persist keys with this prefix."""

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from types import UnionType
-from typing import Annotated, Any, Union, cast, get_args, get_origin
+from typing import Annotated, Any, TypeAliasType, Union, cast, get_args, get_origin
 
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
@@ -47,11 +47,12 @@ from countermand.tools.adapters.saga_tool import (
     run_detached,
 )
 from countermand.tools.call import Call, arguments_of, call_of
-from countermand.tools.callbacks import Function, call_function, hints_of, signature_of
+from countermand.tools.callbacks import Function, call_function
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration, complete
 from countermand.tools.options import AllOptions, check_options
 from countermand.tools.results import ResultSerializer, result_type
+from countermand.tools.type_hints import hints_in, hints_of, signature_of, value_of
 
 
 def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
@@ -105,7 +106,7 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
         needs_worker=declared.needs_worker,
         returns_unjudged_text=not classifier.can_judge_text and (forwards or _may_be_text(result_type(returns))),
     )
-    may_be_pending = Pending in (returns, *get_args(returns))
+    may_be_pending = Pending in hints_in(returns)
     if may_be_pending and declared.options.get("probe") and declared.options.get("probe_by", "values") == "values":
         raise ToolDeclarationError(
             f"tool {tool.name!r} may return Pending, and a probe by values can't tell which of two equal calls has "
@@ -116,6 +117,8 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
 
 def _may_be_text(annotation: object) -> bool:
     """Whether a return annotation allows a text, also as the content of a message or of a pair with an artifact."""
+    if isinstance(annotation, TypeAliasType):
+        return _may_be_text(result_type(value_of(annotation)))
     kind = get_origin(annotation) or annotation
     members = get_args(annotation)
     if kind in {Union, UnionType}:

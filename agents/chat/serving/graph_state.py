@@ -25,7 +25,7 @@ from countermand.saga.model.masking import masked_json
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.serialization import MAX_DEPTH, map_texts, violation, well_formed, well_formed_texts
 from countermand.saga.model.types import JsonObject
-from countermand.tools.callbacks import signature_of
+from countermand.tools.type_hints import signature_of
 
 type ChatGraph = CompiledStateGraph[Any, Any, Any, Any]
 

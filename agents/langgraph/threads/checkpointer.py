@@ -27,7 +27,7 @@ from countermand.agents.langgraph.internals import without_partial_output
 from countermand.agents.langgraph.threads.subgraph_memory import SubgraphNotices
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
-from countermand.tools.callbacks import signature_of
+from countermand.tools.type_hints import signature_of
 
 _Writes = Sequence[tuple[str, Any]]
 

@@ -42,8 +42,8 @@ from countermand.saga.pipeline.http_and_network_errors import causes, got_no_res
 from countermand.tools.adapters.internals import code_of, is_async
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, as_json
 from countermand.tools.adapters.saga_tool import DECLARED, ToolInvocation
-from countermand.tools.callbacks import hints_of
 from countermand.tools.results import result_type
+from countermand.tools.type_hints import hints_of
 
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer

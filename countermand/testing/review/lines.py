@@ -14,7 +14,7 @@ from langgraph.types import Command
 
 from countermand.testing.review.inventory import ReviewedTool
 from countermand.testing.review.outcomes import UNKNOWN, Returned
-from countermand.tools.callbacks import hints_of
+from countermand.tools.type_hints import hints_of
 
 _MOST_ARGUMENTS = 3
 """With more arguments than this, a suggested function gets ``**call.args``."""

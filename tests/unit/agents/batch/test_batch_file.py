@@ -267,7 +267,7 @@ INVALID_FILES = {
     ":1: the line is no JSON object": b'[\n{"text": "a"}\n]\n',
     ":2: the line is no JSON object": b'{"text": "a"}\n{"text": "b',
     "'text' appears twice": b'{"text": "a", "text": "b"}',
-    "no JSON object .it is nested too deeply": b'{"a":' * 60_000,
+    "nested too deeply": b'{"a":' * 200_000,
     "2 columns named 'text'": b'{"text": "a"}\n{"Text": "b"}',
     "2 columns named 'id'": b"id,text,ID\na,b,c\n",
     ":3: a quote in this row": b'id,text\na,x\nb,"an order\nc,an order\n',
