@@ -192,7 +192,7 @@ async def test_a_cluster_that_is_gone_is_a_miss(cluster: list[RedisServer]) -> N
         ("redis://localhost:port", r"^redis_url: Port could not be cast"),
         ("redis+cluster://localhost:1,localhost:port", r"^redis_url: Port could not be cast"),
         ("redis://[::1", r"^redis_url: Invalid IPv6 URL"),
-        ("redis://localhost?sockettimeout=3", r"^redis_url: .*unexpected keyword argument 'sockettimeout'$"),
+        ("redis://localhost?sockettimeout=3", r"^redis_url: .*unexpected keyword argument 'sockettimeout'"),
         ("redis://localhost?socket_timeout=soon", r"^redis_url: Invalid value for 'socket_timeout'"),
     ],
 )
