@@ -4,11 +4,11 @@ The job shares the machine's kernel, and could exploit it. Use this for developm
 """
 
 import errno
-import os
 import shutil
 import socket
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
+from tempfile import TemporaryFile
 
 from countermand._imports import install_command
 from countermand.tools.sandbox.job import (
@@ -114,7 +114,7 @@ def system_call_filter() -> Generator[int]:
             rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, EQ, family))
     rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, GT, highest_allowed))
 
-    with os.fdopen(os.memfd_create("filter"), "w+b") as file:
+    with TemporaryFile() as file:
         rules.export_bpf(file)
         file.seek(0)
         yield file.fileno()

@@ -5,7 +5,6 @@ tested. It does not use Firecracker's jailer, which needs root.
 """
 
 import json
-import os
 from asyncio import to_thread
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
@@ -27,6 +26,7 @@ from countermand.tools.sandbox.microvm import (
     find_program,
     guest_memory_mib,
     initial_file_system,
+    unnamed_file,
 )
 
 PINS = Path("/etc/countermand/firecracker.sha256")
@@ -46,14 +46,13 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: SandboxLi
     busybox = find_program("busybox")
     system = await to_thread(initial_file_system, job.model_dump_json().encode(), python, busybox)
 
-    # The initial file system and the configuration are files in memory, which Firecracker inherits.
-    with os.fdopen(os.memfd_create("system"), "wb") as archive, os.fdopen(os.memfd_create("machine"), "w") as machine:
-        archive.write(system)
-        archive.flush()
-        json.dump(configuration(kernel, f"/proc/self/fd/{archive.fileno()}", len(system), limits), machine)
-        machine.flush()
-
-        config_file = f"/proc/self/fd/{machine.fileno()}"
+    with (
+        unnamed_file(system) as archive,
+        unnamed_file(
+            json.dumps(configuration(kernel, f"/proc/self/fd/{archive}", len(system), limits)).encode()
+        ) as machine,
+    ):
+        config_file = f"/proc/self/fd/{machine}"
         command = [*DIE_WITH_PARENT, program, "--no-api", "--level", "Error", "--config-file", config_file]
         try:
             report = await read_report(
@@ -61,7 +60,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: SandboxLi
                 seconds=limits.seconds + GRACE,
                 limit=largest_report(limits),
                 environment={"PATH": PATH},
-                pass_fds=(archive.fileno(), machine.fileno()),
+                pass_fds=(archive, machine),
             )
             outcome = parse_outcome(report)
         except SandboxFailed as error:

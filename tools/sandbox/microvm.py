@@ -7,9 +7,11 @@ import os
 import shutil
 import subprocess
 from asyncio import to_thread
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from countermand.tools.sandbox.job import (
     ACCOUNT,
@@ -94,10 +96,7 @@ async def _boot(job: SandboxJob, accelerator: str, seconds: float) -> bytes:
     system = await to_thread(initial_file_system, job.model_dump_json().encode(), python, busybox)
 
     # The kernel and the system are passed as open files, since QEMU's account may have no access to their folders.
-    with _find_kernel().open("rb") as kernel, os.fdopen(os.memfd_create("system"), "wb") as archive:
-        archive.write(system)
-        archive.flush()
-
+    with _find_kernel().open("rb") as kernel, unnamed_file(system) as archive:
         command = [*DIE_WITH_PARENT, qemu, "-M", "microvm,acpi=off", "-accel", accelerator, "-cpu", "max"]
         command += ["-m", f"{guest_memory_mib(job.limits, len(system))}M"]
         # The machine has no default devices, and QEMU exits when the guest reboots, which is how ``INIT`` ends.
@@ -105,15 +104,26 @@ async def _boot(job: SandboxJob, accelerator: str, seconds: float) -> bytes:
         # QEMU's own seccomp filter confines a job that breaks out of the machine.
         command += ["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]
         command += ["-serial", "stdio"]
-        command += ["-kernel", f"/proc/self/fd/{kernel.fileno()}", "-initrd", f"/proc/self/fd/{archive.fileno()}"]
+        command += ["-kernel", f"/proc/self/fd/{kernel.fileno()}", "-initrd", f"/proc/self/fd/{archive}"]
         command += ["-append", f"quiet panic=-1 reboot=t disk={job.limits.disk}"]
         return await read_report(
             command,
             seconds=seconds,
             limit=largest_report(job.limits),
             environment={"PATH": PATH},
-            pass_fds=(kernel.fileno(), archive.fileno()),
+            pass_fds=(kernel.fileno(), archive),
         )
+
+
+@contextmanager
+def unnamed_file(content: bytes) -> Generator[int]:
+    """The descriptor of a file that only a process which inherits it can open, under any account."""
+    # Not ``os.memfd_create``, which the portable builds of Python lack.
+    with TemporaryFile() as file:
+        file.write(content)
+        file.flush()
+        os.fchmod(file.fileno(), 0o444)
+        yield file.fileno()
 
 
 def guest_memory_mib(limits: SandboxLimits, system_bytes: int) -> int:
