@@ -132,7 +132,8 @@ class Trial:
         printed = self.python(*command)
         if contender == "countermand":
             printed = self.python(*COUNTERMAND, "batch", "report", "orders", "--format", "csv")
-            return judge_batch(self.books, lines, list(csv.DictReader(io.StringIO(printed))))
+            reports = [{"id": row["id"], "state": row["result_ending"]} for row in csv.DictReader(io.StringIO(printed))]
+            return judge_batch(self.books, lines, reports)
         return judge_batch(self.books, lines, json.loads(printed))
 
     def ship_some(self) -> None:
