@@ -18,6 +18,7 @@ A later step no longer relies on anything once its probe proves it gone, as afte
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -45,8 +46,14 @@ from countermand.saga.records.search import effect_terms, ids_in, lock_terms, te
 _Path = tuple[str, ...]
 
 
-async def harmed_sagas(tool: ToolSpec, saga: ClosedSaga, step: RecordedStep) -> dict[str, str]:
-    """Find the first few later sagas that rely on a step, and return their objections by their ``saga_mark``."""
+async def harmed_sagas(
+    tool: ToolSpec, saga: ClosedSaga, step: RecordedStep, *, absent_at: datetime | None = None
+) -> dict[str, str]:
+    """Find the first few later sagas that rely on a step, and return their objections by their ``saga_mark``.
+
+    At ``absent_at``, the step's values were gone, as from a cart after its checkout. If the checkout's undo brings
+    them back, they are not those of a saga that had ended by then.
+    """
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
     client = activity.client()
@@ -61,7 +68,9 @@ async def harmed_sagas(tool: ToolSpec, saga: ClosedSaga, step: RecordedStep) -> 
     with_id = dict.fromkeys(await records.ended_since_start(saga, effect.id_terms), False)
     for (saga_id, execution), may_share_object in (with_id | with_object).items():
         later = await read_closed(client, saga_id, execution)
-        if later and (user := await effect.user_in(later, may_share_object=may_share_object)):
+        if later is None or (absent_at and later.decided < absent_at):
+            continue
+        if user := await effect.user_in(later, may_share_object=may_share_object):
             harmed[saga_mark(user.call)] = _objection(user, step)
         if len(harmed) == MOST_HARMED:
             break

@@ -38,7 +38,7 @@ from countermand.saga.execution.undoable import check_undoable, check_undoable_a
 from countermand.saga.history.payloads import StepPayloads, load_payloads
 from countermand.saga.history.runs import ClosedSaga, read_closed, read_closed_since
 from countermand.saga.history.temporal_queries import read_start_input
-from countermand.saga.ledger.handover import Handover
+from countermand.saga.ledger.handover import Handover, RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     REFUSED,
@@ -134,7 +134,7 @@ class _CallToUndo:
 async def _load_call(step: UndoInput, tool: ToolSpec) -> _CallToUndo | None:
     """Load the call that an undo is for. Returns None if a later call has found its effect gone."""
     await check_environment(step.call)
-    if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
+    if tool.once_per and await _revocation_of(step.call) and await is_superseded(activity.client(), step.call):
         return None
     stored = StepPayloads(step.args, step.result, step.snapshot)
     if step.left_out is not None:
@@ -197,10 +197,11 @@ async def _check_still_undoable(step: UndoInput, tool: ToolSpec, loaded: _CallTo
 async def _check_harms_no_saga(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:
     """Raise ``UndoConflict`` if a later saga relies on a revoked call. Unlike a preview, the undo holds its locks."""
     # A recheck follows an undo that has passed this check.
-    if step.check is not None or not await _is_revoked(step.call):
+    if step.check is not None or not (revocation := await _revocation_of(step.call)):
         return
+    absent = revocation.why.absent if isinstance(revocation.why, RevocationTrigger) else {}
     recorded = await _read_recorded(step.call.saga_id, step.call.execution, step.call.step_no)
-    harmed = recorded and await harmed_sagas(tool, *recorded)
+    harmed = recorded and await harmed_sagas(tool, *recorded, absent_at=absent.get(step.call.step_no))
     if harmed and await finds_effect(tool, loaded.call, loaded.args) is not False:
         raise UndoConflict(min(harmed.values()), NOT_UNDOABLE)
 
@@ -247,12 +248,13 @@ async def _undo_and_verify(
     )
 
 
-async def _is_revoked(call: StepContext) -> bool:
-    """Whether the running undo belongs to a revocation."""
+async def _revocation_of(call: StepContext) -> Handover | None:
+    """What the revocation to which the running undo belongs has started with; None for any other undo."""
     info = activity.info()
     if info.workflow_id == call.saga_id:
-        return False
-    return (await read_start_input(activity.client(), str(info.workflow_id), Handover)).is_revoked
+        return None
+    handover = await read_start_input(activity.client(), str(info.workflow_id), Handover)
+    return handover if handover.is_revoked else None
 
 
 async def _check_not_restored(call: StepContext) -> None:

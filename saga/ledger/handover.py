@@ -1,6 +1,7 @@
 """What a new segment of a saga's ledger starts with: the whole saga, and why it has to be undone, if it has."""
 
 from datetime import datetime
+from operator import not_
 
 from pydantic import Field
 
@@ -33,6 +34,9 @@ class RevocationTrigger(FrozenModel):
     by: str = Field(description="Identifies the request: a repeated one has the same value.")
     actor: Actor = Field(description="The person, as the audit log names people.")
     job: RevocationJobRef | None = Field(default=None, exclude_if=lambda job: job is None)
+    absent: dict[int, datetime] = Field(
+        default={}, exclude_if=not_, description="By step: when a preview began that found none of its values."
+    )
 
 
 class StoppedSaga(FrozenModel):

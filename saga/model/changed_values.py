@@ -76,6 +76,11 @@ class UndoPreview(FrozenModel):
     uses: tuple[str, ...] = ()
     harmed: dict[str, Text] = Field(default={}, exclude_if=not_)
 
+    @property
+    def is_absent(self) -> bool:
+        """Whether the call is an update, and each field that it has changed has its old value now."""
+        return bool(self.cells) and all(cell.current == cell.old for cell in self.cells)
+
 
 def short_digest(value: JsonValue) -> str:
     """A short digest, by which values and objects are compared."""

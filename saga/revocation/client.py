@@ -39,7 +39,7 @@ from countermand.saga.revocation.job import (
     RevocationJobStatus,
     page_id,
 )
-from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
+from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview, absent_steps
 from countermand.saga.revocation.recent_sagas import order_under_way, wait_for_records
 from countermand.saga.revocation.selection import (
     NothingToRevoke,
@@ -190,13 +190,14 @@ async def revoke(
         raise NotRevocable(for_developer(f"saga {saga_id} can't be checked yet, so nothing was undone", advice))
 
     is_repeat = await revocation(client, saga_id) is not None
+    absent: dict[int, datetime] = {}
     if record is not None and record.state in LASTING and not is_repeat:
         if record.four_eyes:
             advice = "its policy has four_eyes: make a preview, as with --dry-run, and let them confirm that"
             raise NotRevocable(for_developer(f"another person has to confirm the revocation of {saga_id}", advice))
         if not despite_conflicts:
-            await _check_for_conflicts(client, record, actor)
-    report = await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
+            absent = await _check_for_conflicts(client, record, actor)
+    report = await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor, absent=absent), reason)
     # The undos that the first request has left unfinished may have ended since.
     return await latest_report(client, report) if is_repeat and is_unresolved(report) else report
 
@@ -234,8 +235,12 @@ async def _await_retried_append(client: Client, saga_id: str) -> WorkflowExecuti
     return await if_found(handle.describe())
 
 
-async def _check_for_conflicts(client: Client, record: ClosedSaga, actor: str) -> None:
-    """Raise ``NotRevocable`` if a job would leave a saga whole: it has a conflict, or can't be checked now."""
+async def _check_for_conflicts(client: Client, record: ClosedSaga, actor: str) -> dict[int, datetime]:
+    """Preview a saga, and return its ``absent_steps``.
+
+    Raises:
+        NotRevocable: A job would leave the saga whole: it has a conflict, or can't be checked now.
+    """
     saga = selected_saga(client, record)
     selection = Selection(id=saga.id, tenant=record.principal.tenant)
     # A job that is discarded from the start ends with its preview.
@@ -252,6 +257,7 @@ async def _check_for_conflicts(client: Client, record: ClosedSaga, actor: str) -
     if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
         steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
         raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
+    return absent_steps(preview, (await job.describe()).start_time)
 
 
 def _new_job_id() -> str:

@@ -46,6 +46,7 @@ from countermand.saga.revocation.preview import (
     RevocationPredictor,
     RevocationTotals,
     SagaPreview,
+    absent_steps,
 )
 from countermand.saga.revocation.selection import (
     CHOOSE,
@@ -355,6 +356,7 @@ class RevocationJob:
     async def _revoke(self, saga: SelectedSaga) -> SagaPreview:
         """Preview a saga again, whatever its first preview said, and revoke it if it can be undone."""
         await self._wait_while_stopped()
+        began = workflow.now()
         preview = RevocationPredictor().predict(saga, await _preview_undos(saga, self._outage_deadline))
         # An outage may have lasted until after a stop.
         await self._wait_while_stopped()
@@ -364,7 +366,9 @@ class RevocationJob:
             return preview
 
         job = RevocationJobRef(id=status.id, requester=status.requester, selection=str(status.selection))
-        why = RevocationTrigger(by=status.id, actor=status.confirmation.by, job=job)
+        why = RevocationTrigger(
+            by=status.id, actor=status.confirmation.by, job=job, absent=absent_steps(preview, began)
+        )
         try:
             state = await workflow.execute_activity(
                 revoke_chosen,

@@ -13,7 +13,9 @@ after it (``ours``), and now (``current``). Objects are identified by digests to
 from collections import ChainMap, Counter
 from collections.abc import Collection, MutableMapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from enum import StrEnum
+from operator import not_
 
 from pydantic import Field
 
@@ -88,6 +90,7 @@ class StepPreview(FrozenModel):
         note: How it will be undone, or why not.
         values: The values that will return; in a conflict, those that differ.
         is_undone: Whether the saga's revocation has undone it; None if that has not begun, or can't tell.
+        is_absent: Whether each field that it has changed has its old value now, as in a cart after its checkout.
     """
 
     no: int
@@ -96,6 +99,7 @@ class StepPreview(FrozenModel):
     note: Text = ""
     values: tuple[FieldDifference, ...] = ()
     is_undone: bool | None = Field(default=None, exclude_if=lambda is_undone: is_undone is None)
+    is_absent: bool = Field(default=False, exclude_if=not_)
 
     @property
     def may_depend_on_others(self) -> bool:
@@ -282,6 +286,11 @@ class _MutableProjectedState:
         return value_digest(change.shown.current) in self.touched
 
 
+def absent_steps(preview: SagaPreview, began: datetime) -> dict[int, datetime]:
+    """What a ``RevocationTrigger`` keeps of the preview that has just allowed it."""
+    return {step.no: began for step in preview.steps if step.is_absent}
+
+
 class RevocationPredictor:
     """Evaluates sagas in the order of their undos."""
 
@@ -307,7 +316,8 @@ class RevocationPredictor:
         money = Counter(saga.money)
         for step, undo_preview in zip(saga.steps, undo_previews, strict=True):
             predicted = self._predict_step(step, undo_preview, undone)
-            steps.append(predicted)
+            is_absent = isinstance(undo_preview, UndoPreview) and undo_preview.is_absent
+            steps.append(predicted.model_copy(update={"is_absent": is_absent}))
             if step.captured and predicted.prospect in {ExpectedOutcome.GONE, ExpectedOutcome.NOT_FOUND}:
                 # Say staff have refunded the payment. Nobody must be promised that money again.
                 money -= Counter({step.captured.currency: step.captured.amount})

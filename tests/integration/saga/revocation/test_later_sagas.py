@@ -6,7 +6,7 @@ import uuid
 from collections import Counter
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -420,6 +420,40 @@ def test_a_saga_that_has_used_an_id_is_seen_although_it_has_ended_first(shop: Sh
     shop.revoke(other)
     assert (shop.revoke(first.id), shop.provider.extras) == ("compensated", set())
     assert "placed" not in shop.provider.orders.values()
+
+
+@pytest.mark.parametrize("by", ["job", "revoke"])
+@pytest.mark.parametrize(("later", "is_revoked"), [("fill check_out", True), ("fill", False)])
+def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str, later: str, is_revoked: bool):
+    cart, orders, lock = {"lamps": 0}, dict[str, int](), uuid.uuid4().hex
+
+    @restorable(
+        read=lambda _: dict(cart),
+        write=lambda call: cart.update(call.value),
+        sets=lambda _: {"lamps": 1},
+        locks=lock,
+        visible_within=timedelta(),
+    )
+    def fill() -> None:
+        """Put a lamp into the cart."""
+        cart["lamps"] = 1
+
+    @compensable(undo=lambda call: cart.update(lamps=orders.pop(call.key)), undo_by="id", locks=lock)
+    def check_out(idempotency_key: str) -> None:
+        """Turn the cart into an order."""
+        orders[idempotency_key] = cart["lamps"]
+        cart["lamps"] = 0
+
+    shop.sagas.add(fill, check_out)
+    shop.tools |= {"fill": fill, "check_out": check_out}
+    first = shop.commit("fill check_out")
+    shop.commit(later)
+
+    with suppress(NotRevocable):
+        shop.confirm(shop.preview(id=first)) if by == "job" else shop.revoke(first)
+
+    assert shop.sagas.report(first, scope=OPERATOR).state == ("compensated" if is_revoked else "committed")
+    assert (cart["lamps"], len(orders)) == (0 if is_revoked else 1, 1)
 
 
 def _agent_of(shop: Shop, **options: Any) -> Any:
