@@ -24,6 +24,11 @@ class Secured:
     unrelated: tuple[Path, Path]
 
 
+@pytest.fixture(autouse=True)
+def _own_state_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COUNTERMAND_STATE_FOLDER", str(tmp_path))
+
+
 @pytest.fixture
 async def secured(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Secured]:
     for name in ("server", "client", "unrelated"):
@@ -58,7 +63,6 @@ async def secured(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Secu
 async def test_a_client_with_a_certificate_connects(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in secured.variables.items():
         monkeypatch.setenv(name, value)
-    # Otherwise the test would depend on a payload key that an earlier command has left in the state folder.
     monkeypatch.setenv("COUNTERMAND_ACCEPT_PLAIN_PAYLOADS", "true")
 
     client = await connect(secured.endpoints)
