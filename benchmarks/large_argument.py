@@ -9,6 +9,7 @@ Each figure is the time of a run with the argument, less that of a run with an e
 
 import argparse
 import asyncio
+import gc
 import json
 import random
 import tempfile
@@ -23,13 +24,17 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
-from own_graph import SETTLE, application, new_thread
+from own_graph import application, new_thread
 from pydantic import Field
 
 from countermand import SagaRolledBack, compensable
 from countermand.testing import OfflineModel
 
 WORDS = ("invoice", "for", "the", "delivery", "of", "12", "pallets,", "due:", "Friday.", "Zürich", "net", "4.50")
+
+RUNS = 20
+SETTLE = 3
+"""Runs are timed in series, with these seconds after each. A single run would pay for work that another has left."""
 
 saved: list[object] = []
 
@@ -69,22 +74,25 @@ class Writer(OfflineModel):
 
 
 async def cpu_ms(agent: Any, model: Writer, document: object, *, is_saved: bool) -> float:  # noqa: ANN401 - a graph
-    """The processor time of one run, with the work that follows its end."""
+    """The mean processor time of a series of runs, with the work that follows their end."""
     model.document = document
     saved.clear()
-    thread = new_thread()
+    threads = [new_thread() for _ in range(RUNS)]
+    gc.collect()
     began = time.process_time()
-    with suppress(SagaRolledBack):
-        await agent.ainvoke({"messages": ["Save it."]}, thread)
+    for thread in threads:
+        with suppress(SagaRolledBack):
+            await agent.ainvoke({"messages": ["Save it."]}, thread)
     await asyncio.sleep(SETTLE)
     took = 1000 * (time.process_time() - began)
-    await agent.checkpointer.adelete_thread(thread["configurable"]["thread_id"])
-    if saved != ([document] if is_saved else []):
+    for thread in threads:
+        await agent.checkpointer.adelete_thread(thread["configurable"]["thread_id"])
+    if saved != ([document] * RUNS if is_saved else []):
         raise RuntimeError(f"the tool has run {len(saved)} times, or with another argument")
-    return took
+    return took / RUNS
 
 
-async def measure(folder: Path, documents: dict[str, object], *, rounds: int, runs: int) -> dict[str, object]:
+async def measure(folder: Path, documents: dict[str, object], *, rounds: int) -> dict[str, object]:
     guarded = compensable(undo=lambda _: None, refusals=())(save)
     model = Writer()
     async with (
@@ -102,12 +110,10 @@ async def measure(folder: Path, documents: dict[str, object], *, rounds: int, ru
         ratios: dict[str, list[float]] = {}
         for name in documents:
             await added_ms(wrapped, name)
-            pairs = [(await added_ms(wrapped, name), await added_ms(plain, name)) for _ in range(rounds * runs)]
+            pairs = [(await added_ms(wrapped, name), await added_ms(plain, name)) for _ in range(rounds)]
             ours, theirs = zip(*pairs, strict=True)
             figures[name] = {"cpu_ms": round(median(ours), 1), "plain_cpu_ms": round(median(theirs), 1)}
-            ratios[f"{name}_cpu_ratio"] = [
-                median(ours[no::rounds]) / median(theirs[no::rounds]) for no in range(rounds)
-            ]
+            ratios[f"{name}_cpu_ratio"] = [our_ms / their_ms for our_ms, their_ms in pairs]
     return {**figures, "rounds": ratios}
 
 
@@ -122,7 +128,7 @@ def main() -> None:
     document_of = SHAPES[options.shape]
     documents = {"accepted": document_of(1000 * options.accepted_kb), "refused": document_of(1000 * options.refused_kb)}
     with tempfile.TemporaryDirectory() as folder:
-        results = asyncio.run(measure(Path(folder), documents, rounds=1 if options.quick else 3, runs=5))
+        results = asyncio.run(measure(Path(folder), documents, rounds=1 if options.quick else 3))
     print(json.dumps(results) if options.json else "\n".join(f"{name:22} {value}" for name, value in results.items()))
 
 
