@@ -26,6 +26,7 @@ from pydantic import JsonValue
 from temporalio import activity
 from temporalio.client import Client
 
+from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.execution.results import recorded_args
 from countermand.saga.execution.undo_verification import check_environment, finds_effect
 from countermand.saga.history.load import all_steps
@@ -61,6 +62,9 @@ async def harmed_sagas(
     effect = _Effect(tool, step, saga.task_queue)
     if await records.is_locked_by_open_saga(client, effect.locks):
         return {"open": "a later saga, which has not ended yet, holds its lock"}
+    # This comes before the records, so that a saga which ends meanwhile is found in one of the two.
+    if await effect.is_used_by_open_saga(client):
+        return {"open": "a later saga, which has not ended yet, relies on it"}
 
     harmed: dict[str, str] = {}
     # A lock is held until its saga ends, but an id can be used as soon as its step has returned.
@@ -128,6 +132,12 @@ class _Effect:
         arguments = [*map(itemgetter(1), leaves_in(self._step.args))]
         kinds = {*self._kinds.values()} or {id_.kind for id_ in returned}
         return {id_ for id_ in returned - given if id_.kind in kinds and id_.value not in arguments}
+
+    async def is_used_by_open_saga(self, client: Client) -> bool:
+        """Whether a saga that has not ended has passed one of the new ids to a tool."""
+        call = self._step.call
+        steps = await open_steps_that_may_use(client, call.principal.tenant, {value for value, _ in self._ids})
+        return any(saga_mark(step.call) != saga_mark(call) and self._is_named_by(step) for step in steps)
 
     async def user_in(self, saga: ClosedSaga, *, may_share_object: bool) -> RecordedStep | None:
         """The first step of a later saga that relies on this effect."""

@@ -25,6 +25,7 @@ from countermand.saga.execution.activity_scheduling import call_probe, call_read
 from countermand.saga.execution.attribution import confirm_effect, take_baseline
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
 from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.open_sagas import publish_used_ids
 from countermand.saga.execution.resets import first_reached_after_reset, recall_call, reset_conflict
 from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
 from countermand.saga.execution.step import SagaStep
@@ -54,6 +55,7 @@ class StepRunner:
         """Run a step to its outcome. Never raises: the outcome is in the ledger."""
         has_turn = await self._wait_for_turn(step)
         if has_turn and await self._may_run(step):
+            publish_used_ids(step)
             await self._call(step)
         self._at_locks = [other for other in self._at_locks if other is not step]
         self._ledger.journal.record_outcome(step)

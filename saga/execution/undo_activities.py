@@ -19,6 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
+from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, probe_shows_another
 from countermand.saga.execution.later_sagas import harmed_sagas
 from countermand.saga.execution.reset_guards import undone_before_reset
 from countermand.saga.execution.results import (
@@ -171,7 +172,7 @@ async def _undo_step(
         must_ask = not step.is_forced and loaded.call.undo_reference is None
         if must_ask:
             await _check_still_undoable(step, tool, loaded)
-            await _check_harms_no_saga(step, tool, loaded)
+            await _check_harms_nobody(step, tool, loaded)
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
         except ToolRefused as refusal:
@@ -194,8 +195,8 @@ async def _check_still_undoable(step: UndoInput, tool: ToolSpec, loaded: _CallTo
         raise UndoConflict(f"{objection}, or an earlier attempt has undone it", objection.conflict) from objection
 
 
-async def _check_harms_no_saga(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:
-    """Raise ``UndoConflict`` if a later saga relies on a revoked call. Unlike a preview, the undo holds its locks."""
+async def _check_harms_nobody(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> None:
+    """Raise ``UndoConflict`` if a revocation would harm a later effect. Unlike a preview, the undo holds its locks."""
     # A recheck follows an undo that has passed this check.
     if step.check is not None or not (revocation := await _revocation_of(step.call)):
         return
@@ -204,6 +205,8 @@ async def _check_harms_no_saga(step: UndoInput, tool: ToolSpec, loaded: _CallToU
     harmed = recorded and await harmed_sagas(tool, *recorded, absent_at=absent.get(step.call.step_no))
     if harmed and await finds_effect(tool, loaded.call, loaded.args) is not False:
         raise UndoConflict(min(harmed.values()), NOT_UNDOABLE)
+    if await probe_shows_another(tool, loaded.call, loaded.args, loaded.result):
+        raise UndoConflict(ANOTHER_EFFECT, NOT_UNDOABLE)
 
 
 async def _raise_objection(tool: ToolSpec, loaded: _CallToUndo, refusal: ToolRefused) -> None:
@@ -303,14 +306,14 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 await check_undoable(tool, call, args, step.result)
             except UndoConflict as objection:
                 return UndoPreview(objection=str(objection))
-            found = await _look_at_provider(tool, call, args)
+            found = await _look_at_provider(tool, call, args, step.result)
             harmed = await harmed_sagas(tool, saga, step)
             return found.model_copy(update={"harmed": harmed, "uses": (*found.uses, saga_mark(call))})
 
     return preview
 
 
-async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel) -> UndoPreview:
+async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None) -> UndoPreview:
     """What a tool's ``read`` or probe shows of a committed call."""
     if call.snapshot is not None and call.snapshot.changed_nothing:
         # There is nothing to restore. But until its saga is revoked, it relies on the one that has set its values.
@@ -324,7 +327,10 @@ async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel) 
             return UndoPreview(is_gone=True)
         if not tool.undo_names_effect:
             return UndoPreview(is_gone=True, may_have_changed=True)
-    return UndoPreview(has_looked=tool.undoable is not None)
+    # The other effect may be that of a newer call, which the same job undoes first.
+    equal_calls = (call.baseline.lock,) if call.baseline and not tool.undo_names_effect else ()
+    obstacle = ANOTHER_EFFECT if await probe_shows_another(tool, call, args, result) else ""
+    return UndoPreview(has_looked=tool.undoable is not None, obstacle=obstacle, changes=equal_calls)
 
 
 async def _committed_step(given: PreviewInput) -> tuple[ClosedSaga, RecordedStep]:

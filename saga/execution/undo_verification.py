@@ -28,6 +28,7 @@ from pathlib import Path
 from pydantic import BaseModel
 from temporalio import activity
 
+from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, was_made_again
 from countermand.saga.execution.results import UnserializableResult, result_payload
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput, UndoRecheck
 from countermand.saga.model.backoff import Backoff
@@ -35,6 +36,7 @@ from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext, UndoResult
@@ -44,6 +46,7 @@ _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResul
 _NEVER_LANDED = UndoResult(effective=False, detail="the call never landed")
 _STILL_PENDING = "the call is still pending at its provider"
 _STILL_FOUND = "the undo has returned, but the probe still finds the effect"
+_EQUAL_FOUND = "its probe finds an equal effect, which somebody may have made since the rollback"
 _NAME_THE_EFFECT = 'if the undo names it by an id, declare undo_by="id" to have it repeated'
 
 _PROBE_BACKOFF = Backoff(0.1)
@@ -181,7 +184,7 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
     """End the recheck of a successful call without another undo. Returns None if the undo has to run again.
 
     Raises:
-        UndoConflict: The last recheck finds an equal effect, and nothing shows that it is this call's.
+        UndoConflict: There is an equal effect, and nothing shows that it is this call's.
     """
     is_found = await finds_effect(tool, call, args, only_own=True)
     if is_found is False:
@@ -194,11 +197,13 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
         is_found = await finds_effect(tool, call, args)
         if is_found is None and not check.was_undone:
             # The undo has found nothing, and only another one can show whether the effect was hidden.
+            if not declared_locks(call.locks) and await was_made_again(call):
+                _check_overwrite_chosen(call, f"it was not found at first, and now {ANOTHER_EFFECT}")
             return None
     # Until the last recheck, the probe may lag behind the undo.
     if not is_found or not check.is_last:
         return UndoOutput(effective=False)
-    _check_overwrite_chosen(call)
+    _check_overwrite_chosen(call, _EQUAL_FOUND)
     return None
 
 
@@ -359,13 +364,13 @@ def _check_is_own_effect(tool: ToolSpec, call: StepContext) -> None:
     the booking's arguments can't tell the new booking from a late request.
     """
     if call.may_be_redone and tool.probes_by_values and not tool.undoes_by_key:
-        _check_overwrite_chosen(call)
+        _check_overwrite_chosen(call, _EQUAL_FOUND)
 
 
-def _check_overwrite_chosen(call: StepContext) -> None:
+def _check_overwrite_chosen(call: StepContext, why: str) -> None:
     conflict = Conflict.of([])
     if call.overwrite != conflict.fingerprint:
-        raise UndoConflict("its probe finds an equal effect, which somebody may have made since the rollback", conflict)
+        raise UndoConflict(why, conflict)
 
 
 async def _cancel_pending_call(tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel) -> UndoResult:

@@ -6,6 +6,7 @@ import sqlite3
 import uuid
 from collections import defaultdict
 from contextlib import closing
+from datetime import UTC
 from typing import Any, NoReturn
 
 from google.protobuf.any_pb2 import Any as Packed
@@ -43,7 +44,8 @@ _CLEAN_ENDS = {
     WorkflowExecutionStatus.WORKFLOW_EXECUTION_STATUS_COMPLETED,
 }
 
-_COLUMNS = ("WorkflowId", "WorkflowType", "TaskQueue", "ExecutionStatus", *(key.name for key in SEARCH_ATTRIBUTES))
+_COLUMNS = ("WorkflowId", "WorkflowType", "TaskQueue", "ExecutionStatus", "CloseTime")
+_COLUMNS += tuple(key.name for key in SEARCH_ATTRIBUTES)
 
 
 class Namespace:
@@ -340,7 +342,9 @@ def _row(run: WorkflowRun) -> list[object]:
     status = WorkflowExecutionStatus.Name(run.status).removeprefix("WORKFLOW_EXECUTION_STATUS_").title()
     attributes = [run.search_attributes.get(key.name) for key in SEARCH_ATTRIBUTES]
     values = [json.loads(payload.data) if payload and payload.data else None for payload in attributes]
-    return [run.start.workflow_id, run.start.workflow_type, run.start.task_queue, status.replace("_", ""), *values]
+    closed = None if run.is_open else run.history.events[-1].event_time.ToDatetime(UTC).isoformat()
+    start = run.start
+    return [start.workflow_id, start.workflow_type, start.task_queue, status.replace("_", ""), closed, *values]
 
 
 def _fail(

@@ -34,7 +34,9 @@ from countermand.agents.chat.client import ChatClient
 from countermand.cli.commands.chat.repl import ChatTerminal
 from countermand.operations import NotRevocable
 from countermand.runtime.databases import log_location
+from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.revocation.client import RevocationReport
+from countermand.testing import until
 from tests.support.own_graphs import Obedient, chain, simulated_settings
 
 ADA = Principal(user="ada")
@@ -401,6 +403,36 @@ def test_a_later_saga_that_is_still_open_is_seen(shop: Shop) -> None:
 
     agent.invoke(Command(resume="no"), thread)
     assert (shop.provider.cart, shop.provider.subscriptions) == (["lamp", "lamp"], {"news"})
+
+
+@pytest.mark.parametrize(
+    ("tool", "user", "outcome"),
+    [("wrap_order", "ada", "conflict"), ("wrap_order", "bob", "conflict"), ("greet", "ada", "undo")],
+)
+def test_an_open_saga_is_seen_by_an_id_that_it_uses(shop: Shop, tool: str, user: str, outcome: str) -> None:
+    def use(_state: object) -> None:
+        shop.tools[tool](1)
+
+    def ask(_state: object) -> None:
+        interrupt("Anything else?")
+
+    async def is_listed() -> bool:
+        return bool(await open_steps_that_may_use(await shop.sagas.client(), "Café Ltd", ["1"]))
+
+    first = shop.commit("order", Principal(user="ada", tenant="Café Ltd"))
+    graph = chain(use, ask, checkpointer=InMemorySaver())
+    agent = shop.sagas.wrap(graph, principal=Principal(user=user, tenant="Café Ltd"), on_interrupt="hold")
+    thread: Any = {"configurable": {"thread_id": "open"}}
+    agent.invoke({"messages": ["Wrap it"]}, thread)
+    asyncio.run(until(is_listed))
+    scope = TenantScope(tenant="Café Ltd")
+
+    preview = shop.sagas.preview_revoke(Selection(id=first, tenant="Café Ltd"), by="grace", scope=scope)
+    shop.sagas.revoke(first, by="grace", reason="a mistake", scope=scope, despite_conflicts=True)
+
+    assert outcomes(preview) == [outcome]
+    assert shop.provider.orders == {1: "placed" if outcome == "conflict" else "cancelled"}
+    agent.invoke(Command(resume="no"), thread)
 
 
 @pytest.mark.parametrize(("meanwhile", "outcome"), [("wrap_order:1", "conflict"), ("order greet:1", "undo")])

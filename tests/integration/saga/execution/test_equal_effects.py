@@ -1,0 +1,130 @@
+"""An undo by values leaves an equal effect alone that was made after its call."""
+
+import asyncio
+import itertools
+import threading
+import uuid
+from collections.abc import Generator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from countermand import Call, Countermand, Matches, SagaRolledBack, Selection, UndoResult, compensable
+from countermand.operations import NotRevocable, settled
+from tests.support.own_graphs import simulated_settings
+
+
+class Hotel:
+    """Its cancellation takes a guest's name, and removes the newest booking under it."""
+
+    def __init__(self, sagas: Countermand, probe: str | None = None) -> None:
+        self.sagas = sagas
+        self.guest = uuid.uuid4().hex
+        self.since = datetime.now(UTC)
+        self.bookings: dict[int, dict[str, Any]] = {}
+        self._numbers = itertools.count(1)
+        self.tool = compensable(
+            undo=self.cancel, probe=probe and getattr(self, probe), visible_within=timedelta(milliseconds=300)
+        )(self.book)
+        sagas.add(self.tool)
+
+    def book(self, guest: str) -> dict[str, Any]:
+        """Book a room."""
+        number = next(self._numbers)
+        self.bookings[number] = {"booking_id": number, "guest": guest, "status": "new"}
+        return dict(self.bookings[number])
+
+    def cancel(self, call: Call) -> UndoResult:
+        booking = self.newest(call)
+        return UndoResult(effective=bool(booking and self.bookings.pop(booking["booking_id"])))
+
+    def newest(self, call: Call) -> dict[str, Any] | None:
+        return next(reversed(self.all(call).records.values()), None)
+
+    def all(self, call: Call) -> Matches:
+        return Matches({no: each for no, each in self.bookings.items() if each["guest"] == call.args["guest"]})
+
+    def commit(self, guest: str = "") -> str:
+        with self.sagas.transaction() as saga:
+            self.tool(guest or self.guest)
+        return saga.id
+
+
+@pytest.fixture
+def sagas(tmp_path: Path) -> Generator[Countermand]:
+    with Countermand(settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as application:
+        yield application
+
+
+PROBES = pytest.mark.parametrize("probe", ["newest", "all"])
+
+
+@PROBES
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_revocation_leaves_the_booking_that_staff_have_made_since(
+    sagas: Countermand, probe: str, is_replaced: bool
+) -> None:
+    hotel = Hotel(sagas, probe)
+    saga = hotel.commit()
+    if is_replaced:
+        hotel.bookings.clear()
+    hotel.book(hotel.guest)
+    before = dict(hotel.bookings)
+
+    with pytest.raises(NotRevocable):
+        sagas.revoke(saga, by="grace", reason="a mistake")
+    report = sagas.revoke(saga, by="grace", reason="a mistake", despite_conflicts=True)
+
+    assert (report.state, hotel.bookings) == ("needs_attention", before)
+
+
+@PROBES
+def test_a_booking_whose_status_has_moved_on_is_revoked(sagas: Countermand, probe: str) -> None:
+    hotel = Hotel(sagas, probe)
+    saga = hotel.commit()
+    hotel.bookings[1]["status"] = "confirmed"
+
+    assert (sagas.revoke(saga, by="grace", reason="a mistake").state, hotel.bookings) == ("compensated", {})
+
+
+def test_equal_bookings_are_revoked_together(sagas: Countermand) -> None:
+    hotel = Hotel(sagas, "all")
+    first, second = hotel.commit(), hotel.commit()
+
+    preview = sagas.preview_revoke(Selection(since=hotel.since), by="grace")
+    job = sagas.confirm_revoke(preview.id, by="grace", reason="a mistake")
+
+    assert [(saga.id, saga.outcome) for saga in preview.sagas] == [(second, "undo"), (first, "undo")]
+    assert ([saga.outcome for saga in job.sagas], hotel.bookings) == (["compensated"] * 2, {})
+
+
+@pytest.mark.parametrize(("other_guest", "state"), [("", "needs_attention"), ("bob", "compensated")])
+async def test_the_repeat_of_an_undo_leaves_the_booking_of_another_saga(
+    sagas: Countermand, other_guest: str, state: str
+) -> None:
+    class Rebooked(Hotel):
+        def cancel(self, call: Call) -> UndoResult:
+            undone = super().cancel(call)
+            if len(started) == 0:
+                started.append(threading.Thread(target=self.commit, args=[other_guest]))
+                started[0].start()
+                started[0].join()
+            return undone
+
+    started: list[threading.Thread] = []
+    hotel = Rebooked(sagas)
+
+    def give_up() -> Any:
+        with suppress(SagaRolledBack), sagas.transaction() as saga:
+            hotel.tool(hotel.guest)
+            # Staff are quicker than the rollback.
+            hotel.bookings.clear()
+            raise LookupError
+        return saga.report
+
+    report = await settled(await sagas.client(), await asyncio.to_thread(give_up))
+
+    assert (report.state, [*hotel.bookings]) == (state, [2])
