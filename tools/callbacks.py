@@ -2,21 +2,37 @@
 
 import inspect
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 
-from countermand.saga.client.caller_threads import in_thread_of_call
+from countermand.saga.client.caller_threads import in_thread_of_call, thread_of_call
 
 Function = Callable[..., object]
 
 
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
     """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
-    call = partial(function, *args, **kwargs)
+    return await _finish(await _start(partial(function, *args, **kwargs)))
+
+
+async def call_undo(function: Function, /, *args: object) -> object:
+    """Like ``call_function``. Async code has a connection of its own, so it waits until its call's write shows."""
+    returned = await _start(partial(function, *args))
+    if inspect.iscoroutine(returned) and (origin := thread_of_call.get()):
+        with closing(returned):
+            origin.check_visible()
+            return await _finish(returned)
+    return await _finish(returned)
+
+
+async def _start(call: Callable[[], object]) -> object:
     if inspect.iscoroutinefunction(call):
-        returned = call()
-    else:
-        # Sync code would block the worker's event loop.
-        returned = await in_thread_of_call(partial(call_for_future, call))
+        return call()
+    # Sync code would block the worker's event loop.
+    return await in_thread_of_call(partial(call_for_future, call))
+
+
+async def _finish(returned: object) -> object:
     while inspect.isawaitable(returned):
         returned = await returned
     return returned

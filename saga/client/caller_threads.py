@@ -66,10 +66,14 @@ class CallerThread:
 
 
 class CallingThread(NamedTuple):
-    """The thread that has made a call, and the database transactions that it was in."""
+    """The thread that has made a call, and the database transactions that it was in.
+
+    An async tool's code has not run on that thread, and so has written nothing in them.
+    """
 
     thread: CallerThread
     transactions: DjangoTransactions
+    has_run_code: bool
 
     def waiting_caller(self) -> WaitingCaller | None:
         """The thread's caller, unless that waits within a database transaction that began after the call."""
@@ -81,7 +85,7 @@ class CallingThread(NamedTuple):
 
         Waiting here could deadlock, since the transaction may end only after the rollback has returned.
         """
-        if self.transactions.open:
+        if self.has_run_code and self.transactions.open:
             raise ToolUnavailable("the database transaction in which the call was made is still open")
 
 
@@ -91,13 +95,13 @@ class CallerThreads:
     def __init__(self) -> None:
         self._threads = defaultdict[Thread, CallerThread](CallerThread)
 
-    def add(self, caller: WaitingCaller) -> CallingThread | None:
+    def add(self, caller: WaitingCaller, *, runs_code: bool = False) -> CallingThread | None:
         """Record that a caller waits, and return where. Returns None for a task, whose loop must not block."""
         if not isinstance(caller, SyncCaller):
             return None
         thread = self._threads[caller.thread]
         thread.caller = caller
-        return CallingThread(thread, caller.transactions)
+        return CallingThread(thread, caller.transactions, runs_code)
 
 
 thread_of_call: ContextVar[CallingThread | None] = ContextVar("thread_of_call", default=None)

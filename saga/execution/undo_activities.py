@@ -313,7 +313,9 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     return preview
 
 
-async def _look_at_provider(tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None) -> UndoPreview:
+async def _look_at_provider(
+    tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None
+) -> UndoPreview:
     """What a tool's ``read`` or probe shows of a committed call."""
     if call.snapshot is not None and call.snapshot.changed_nothing:
         # There is nothing to restore. But until its saga is revoked, it relies on the one that has set its values.

@@ -9,6 +9,7 @@ A call may be sent more than once before it has its outcome::
 During a request, the saga hands each attempt back to the caller, where the tool's code runs (``tool_runner.py``).
 """
 
+import inspect
 import uuid
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -61,6 +62,7 @@ from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaReply
 from countermand.tools import name_index
+from countermand.tools.adapters.internals import code_of
 from countermand.tools.adapters.saga_tool import ToolInvocation
 from countermand.tools.declaration import alternatives_in
 
@@ -419,7 +421,8 @@ class StepCall:
             partial(self._code.job, invocation, args),
             checks=self._limit_checks(caller),
         )
-        origin = transaction.caller_threads.add(caller)
+        is_sync = not inspect.iscoroutinefunction(code_of(invocation.tool.wrapped))
+        origin = transaction.caller_threads.add(caller, runs_code=is_sync)
         self._code.context.origin = None if dispatcher.detached else origin
         with transaction.run_state.sending() as state_delta:
             call = transaction.saga_client.call(

@@ -45,7 +45,7 @@ class Order:
     def __init__(self) -> None:
         self._id = uuid.uuid4().hex
         self.is_busy = False
-        self.place = compensable(undo=self._cancel, undo_by="id")(self.insert)
+        self.place = compensable(undo=self.cancel, undo_by="id")(self.insert)
 
     @property
     def exists(self) -> bool:
@@ -57,7 +57,7 @@ class Order:
         with cursor() as sql:
             sql.execute("INSERT INTO orders VALUES (%s)", [self._id])
 
-    def _cancel(self, _call: Call) -> None:
+    def cancel(self, _call: Call) -> None:
         if self.is_busy:
             raise ToolUnavailable("the shop is busy", retry_after=timedelta(milliseconds=10))
         if self.exists:
@@ -102,6 +102,16 @@ def test_an_undo_lasts_whichever_transaction_is_rolled_back(
 
     with around_request():
         report = check_out(sagas, order, around_payment)
+
+    assert (ending(sagas, report), order.exists) == ("compensated", False)
+
+
+def test_an_async_undo_waits_for_the_end_of_the_request(sagas: Countermand) -> None:
+    order = Order()
+    order.place = compensable(undo=lambda call: asyncio.to_thread(order.cancel, call), undo_by="id")(order.insert)
+
+    with atomic():
+        report = check_out(sagas, order)
 
     assert (ending(sagas, report), order.exists) == ("compensated", False)
 
