@@ -2,7 +2,7 @@
 
 Say a user opens ``orders.csv`` to correct one row. The spreadsheet then rewrites all the others too::
 
-    00417,12.50,2027-01-05,true    becomes    417,12.5,1/5/2027,TRUE
+    00417,12.50,2027-01-05,5 January 2027,true    becomes    417,12.5,1/5/2027,5-Jan-27,TRUE
 
 These spellings only serve to recognize a row that has run. An agent gets each cell as it is written.
 """
@@ -10,41 +10,74 @@ These spellings only serve to recognize a row that has run. An agent gets each c
 import re
 from collections.abc import Callable
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 
 from countermand.agents.batch.sheets import Row, Sheet
 
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+
 _NUMBER = re.compile(r"[+-]?\d{1,28}([.,]\d{1,28})?")
 _LOCAL_DATE = re.compile(r"^(\d\d?)[./-](\d\d?)[./-](\d{4}|\d\d)\b")
+_WORDED_DATE = re.compile(
+    rf"(?ai)^(?:(\d\d?)[ .-]{{1,2}})?({'|'.join(_MONTHS)})[a-z]{{0,6}}[ .-]{{1,2}}(?:(\d\d?),? )?(\d{{4}}|\d\d)\b"
+)
 _TIME = re.compile(r"(^| )(\d\d?):(\d\d)(:\d\d)?$")
+_WORD = re.compile(r"\d+(?:[.,]\d+)?|\w+")
 
 
 def plainly_spelled(sheet: Sheet) -> Sheet:
-    """A sheet without what a spreadsheet drops: needless zeros, the seconds of a time, and the case of a boolean."""
+    """A sheet without what a spreadsheet drops: needless zeros, seconds, a month's name, and the case of a boolean."""
     return _respelled(sheet, _plain)
 
 
-def with_iso_dates(sheet: Sheet) -> list[Sheet]:
-    """Both readings of a sheet's dates: with the day first, and with the month first."""
-    orders = ("{year}-{second}-{first}", "{year}-{first}-{second}")
-    return [_respelled(sheet, partial(_with_date, order)) for order in orders]
+def plain_words(text: str) -> tuple[str, ...]:
+    """The words and numbers of a request that was made from cells, each in its plain spelling."""
+    return tuple(map(_plain, _WORD.findall(text)))
 
 
+def with_other_dates(sheet: Sheet) -> list[Sheet]:
+    """The plain spellings of a sheet as it may have been before, with either the day or the month first."""
+    return [_respelled(sheet, partial(_before_saving, is_day_first=is_day_first)) for is_day_first in (True, False)]
+
+
+@lru_cache(maxsize=4096)
 def _plain(cell: str) -> str:
     if _NUMBER.fullmatch(cell):
         return f"{Decimal(cell.replace(',', '.')).normalize():f}"
     if cell.lower() in {"true", "false"}:
         return cell.lower()
     # The order of day and month stays, or the file of 1 February would pass for that of 2 January.
-    cell = _with_date("{first}/{second}/{year}", cell)
+    cell = _with_local_date("{first}/{second}/{year}", cell)
+    cell = _with_worded_date("{year}-{month}-{day}", cell)
     return _TIME.sub(lambda time: f"{time[1]}{time[2]:0>2}:{time[3]}", cell)
 
 
-def _with_date(form: str, cell: str) -> str:
+def _before_saving(cell: str, *, is_day_first: bool) -> str:
+    """A date in digits may have been an ISO date, and one with a month's name may have been in digits."""
+    iso = "{year}-{second}-{first}" if is_day_first else "{year}-{first}-{second}"
+    local = "{day}/{month}/{year}" if is_day_first else "{month}/{day}/{year}"
+    return _plain(_with_worded_date(local, _with_local_date(iso, cell)))
+
+
+def _with_local_date(form: str, cell: str) -> str:
     def spelled(date: re.Match[str]) -> str:
-        return form.format(first=date[1].zfill(2), second=date[2].zfill(2), year=f"20{date[3]}"[-4:])
+        return form.format(first=date[1].zfill(2), second=date[2].zfill(2), year=_year(date[3]))
 
     return _LOCAL_DATE.sub(spelled, cell)
+
+
+def _with_worded_date(form: str, cell: str) -> str:
+    def spelled(date: re.Match[str]) -> str:
+        day = date[1] or date[3]
+        month = f"{_MONTHS.index(date[2].lower()) + 1:02}"
+        year = _year(date[4])
+        return form.format(day=day.zfill(2), month=month, year=year) if day else f"{year}-{month}"
+
+    return _WORDED_DATE.sub(spelled, cell)
+
+
+def _year(digits: str) -> str:
+    return f"20{digits}"[-4:]
 
 
 def _respelled(sheet: Sheet, respell: Callable[[str], str]) -> Sheet:

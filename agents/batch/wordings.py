@@ -17,7 +17,7 @@ from temporalio.client import Client
 from countermand.agents.batch.batch_file import BatchFile, LineReader, fields_in
 from countermand.agents.batch.lines import BatchInvalid, BatchLine
 from countermand.agents.batch.sheets import Sheet, field_name
-from countermand.agents.batch.spellings import plainly_spelled, with_iso_dates
+from countermand.agents.batch.spellings import plain_words, plainly_spelled, with_other_dates
 from countermand.agents.batch.state import BatchState
 from countermand.agents.batch.store import load_batch, load_states
 from countermand.agents.batch.templates import Wording, distinct
@@ -26,16 +26,26 @@ from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.records import jobs
 from countermand.saga.records.shared_database import database_of
 
+_SAMPLED_LINES = 100
+"""How many lines of a batch of 0.6 are compared word by word. One known line is enough to stop a file."""
+
 
 async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_queue: str) -> list[BatchLine]:
     """Return a file's lines, with ``known_as`` set for those that a batch of the tenant has in another wording."""
     wordings: list[Wording] = []
+    lines_of_0_6: list[BatchLine] = []
     for state in await load_states(client, stored_name(tenant)):
         # If another application makes other requests of the same rows, it does another job with them.
-        if state.task_queue == task_queue:
-            wordings += state.settings.wordings or await _inferred_wordings(client, state, file)
+        if state.task_queue != task_queue:
+            continue
+        wordings += state.settings.wordings
+        if not state.settings.wordings:
+            first = await load_batch(client, state.id, JobItemRow.position < _SAMPLED_LINES)
+            lines_of_0_6 += [item.line for item in first.items]
+            wordings += _inferred_wordings(state, first.items[0].line, file)
 
     own, earlier = await asyncio.to_thread(_readings_of, file, wordings)
+    earlier |= await asyncio.to_thread(_respelled_lines, lines_of_0_6, file)
     stored = await database_of(client).read(partial(jobs.stored_requests, [*earlier]))
     known_as = {number: request for request, number in own.items()}
     known_as |= {earlier[request]: request for request in sorted(stored)}
@@ -55,7 +65,7 @@ def _readings_of(file: BatchFile, wordings: Sequence[Wording]) -> tuple[dict[str
 
     # The lines of 0.6 are known as they were written.
     sheets = [plain] if is_plain else [plain, file.sheet]
-    sheets += [sheet for sheet in with_iso_dates(plain) if sheet != plain]
+    sheets += [sheet for sheet in with_other_dates(file.sheet) if sheet != plain]
     earlier: dict[str, int] = {}
     for sheet, wording in [*product(sheets, distinct([file.wording, *wordings]))][1:]:
         # The wording of another kind of file names columns that this one lacks.
@@ -69,13 +79,24 @@ def _numbers_by_request(sheet: Sheet, wording: Wording) -> dict[str, int]:
     return {line.request_digest: line.number for line in lines if not line.problem}
 
 
-async def _inferred_wordings(client: Client, state: BatchState, file: BatchFile) -> list[Wording]:
+def _respelled_lines(stored: Sequence[BatchLine], file: BatchFile) -> dict[str, int]:
+    """The rows' numbers by the digests of stored lines that differ only in spelling: 0.6 has kept no plain one."""
+    if not stored:
+        return {}
+    requests = {_words_of(line): line.request_digest for line in stored}
+    return {requests[words]: line.number for line in file.valid if (words := _words_of(line)) in requests}
+
+
+def _words_of(line: BatchLine) -> tuple[str, ...]:
+    return plain_words(f"{'' if line.has_default_id else line.shown_id} {line.user} {line.text}")
+
+
+def _inferred_wordings(state: BatchState, line: BatchLine, file: BatchFile) -> list[Wording]:
     """0.6 did not store its wordings. If it has run this file with a prompt, the batch's first line shows that."""
     templates = file.wording.templates.model_copy(update={"id": None})
     without_prompt = Wording(templates=templates)
     if not state.settings.refuse_duplicates:
         return [without_prompt]
-    line = (await load_batch(client, state.id, JobItemRow.position == 0)).items[0].line
     cells = next((row.cells for row in file.sheet.rows if row.number == line.number), ())
     values = {field_name(name): str(cell).strip() for name, cell in zip(file.sheet.header, cells, strict=False)}
     # A short value of an unused column may be in the text by chance, so today's fields are also tried alone.

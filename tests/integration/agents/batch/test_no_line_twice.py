@@ -94,6 +94,13 @@ async def test_a_row_is_recognized_in_another_wording(shop: Shop, content: str, 
         ("2027-01-05", "05.01.27"),
         ("1987-01-05 09:30:00", "1/5/1987 9:30"),
         ("05/01/2027", "5/1/27"),
+        ("5 January 2027", "5-Jan-27"),
+        ("Jan 5 2027", "05-Jan-27"),
+        ("January 2027", "Jan-27"),
+        ("2027-01", "Jan-27"),
+        ("2027-01-05", "5-Jan-27"),
+        ("1/5/2027", "5-Jan-27"),
+        ("5.1.2027", "5. Jan 2027"),
     ],
 )
 async def test_a_row_is_recognized_after_a_spreadsheet_has_saved_it(shop: Shop, written: str, saved: str) -> None:
@@ -105,7 +112,19 @@ async def test_a_row_is_recognized_after_a_spreadsheet_has_saved_it(shop: Shop, 
     assert shop.ordered == [f"refund {written}"]
 
 
-@pytest.mark.parametrize("cells", [("2027-01-02", "2027-02-01"), ("1/2/2027", "2/1/2027"), ("10", "100")])
+@pytest.mark.parametrize(("written", "saved"), [("12.50", "12.5"), ("00417", "417"), ("true", "TRUE")])
+async def test_so_is_one_of_a_batch_that_has_stored_no_plain_spelling(shop: Shop, written: str, saved: str) -> None:
+    await run_file(shop, f"order,customer\n1,bob\n{written},ada\n", PLAIN, stores_wording=False)
+
+    with pytest.raises(DuplicateLines):
+        await run_file(shop, f"order,customer\n{saved},ada\n", PLAIN)
+
+    assert sorted(shop.ordered) == sorted(["refund 1", f"refund {written}"])
+
+
+@pytest.mark.parametrize(
+    "cells", [("2027-01-02", "2027-02-01"), ("1/2/2027", "2/1/2027"), ("1 Feb 2027", "2 Jan 2027"), ("10", "100")]
+)
 async def test_a_row_with_another_day_or_amount_runs(shop: Shop, cells: tuple[str, str]) -> None:
     for cell in cells:
         await run_file(shop, f"order,customer\n{cell},ada\n", PLAIN)
