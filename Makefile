@@ -179,8 +179,8 @@ crash: system-programs ## the full crash and soak matrices (slow)
 shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 	$(BIN)/python -m pytest -q tests/system/tools/providers/aws/moto_shapes.py
 
-proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
-	$(BIN)/python -m tests.protocol --full --write docs/concepts/protocol.md
+proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and write its table into the docs
+	$(BIN)/python -m tests.protocol --full --write docs/concepts/evidence.md
 
 ##@ Releases and maintenance
 

@@ -39,7 +39,6 @@ plugins:
 nav:
   - Start: README.md
   - Contents: docs/README.md
-  - Tutorial: docs/tutorial.md
   - Guides:
       - docs/guides/checklist.md
       - docs/guides/own-graph.md
@@ -61,17 +60,13 @@ nav:
       - docs/guides/agent-server.md
       - docs/guides/served-graphs.md
       - docs/guides/batches.md
-      - docs/guides/agents.md
       - docs/guides/python.md
       - docs/guides/temporal-workflows.md
-      - docs/guides/web.md
   - Guides to operations:
       - docs/guides/compose.md
       - docs/guides/kubernetes.md
       - docs/guides/access.md
       - docs/guides/recovery.md
-      - docs/guides/notifications.md
-      - docs/guides/telemetry.md
       - docs/guides/upgrades.md
       - docs/guides/backups.md
   - Examples:
@@ -95,7 +90,6 @@ nav:
       - docs/concepts/security.md
   - Evidence:
       - docs/concepts/evidence.md
-      - docs/concepts/protocol.md
       - docs/concepts/rivals.md
       - docs/concepts/performance.md
       - docs/concepts/capacity.md

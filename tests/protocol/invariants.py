@@ -1,6 +1,14 @@
 """What must be true in every state: the invariants of a saga that concern its protocol.
 
-I10, every saga ends, is not about a single state: ``search`` checks it.
+    I1     A key has at most one effect.
+    I2     A saga ends committed, undone, or with exactly its residuals.
+    I3     Steps are undone in reverse order, each once.
+    I4     Undoing what never happened does nothing.
+    I5     Refunds never exceed charges, and nothing is orphaned.
+    I10    Every saga ends once its faults are over.
+    I22    A run commits if its faults are transient, and can be resolved within its deadline.
+
+The last two are not about a single state: ``search`` checks I10, and ``recovery`` checks I22.
 """
 
 from tests.protocol.state import RUNNING, Effect, Run, State, Step, Tool

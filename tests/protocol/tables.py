@@ -1,4 +1,4 @@
-"""The results of the searches as tables: ``docs/concepts/protocol.md`` shows them."""
+"""The results of the searches as tables. ``docs/concepts/evidence.md`` shows the one of ``searches``."""
 
 from collections.abc import Iterable, Iterator
 

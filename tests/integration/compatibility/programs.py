@@ -33,7 +33,7 @@ def freeze_programs(programs: Path) -> None:
 
 
 def programs_of(release: Path) -> list[str]:
-    """The names of its pages, such as ``docs/tutorial.md``."""
+    """The names of its pages, such as ``docs/guides/deploy.md``."""
     programs = release / "programs"
     return sorted(page.relative_to(programs).as_posix() for page in programs.rglob("*.md"))
 

@@ -1,4 +1,4 @@
-"""Follows every page that has commands: the README, the tutorial, the guides and the examples."""
+"""Follows every page that has commands: the README, the guides and the examples."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -10,7 +10,7 @@ from tests.support.reader import Reader
 from tests.system.docs.terminal import commands_of, reader_with_servers
 from tests.unit.docs.blocks import ROOT, Command, blocks_of, name_of, pages
 
-TUTORIAL = ROOT / "docs/tutorial.md"
+BATCH_GUIDE = ROOT / "docs/guides/batches.md"
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def save_the_files(reader: Reader, page: Path) -> None:
             reader.save(block.file_name, block.text)
 
 
-@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
+@pytest.mark.parametrize("page", [BATCH_GUIDE], ids=name_of)
 async def test_check_runs_no_tool_unless_somebody_has_agreed(page: Path, reader: Reader) -> None:
     save_the_files(reader, page)
 
@@ -55,7 +55,7 @@ if __name__ == "__main__":
 
 # The embedded servers, which ``full`` would use, have a worker of their own.
 @pytest.mark.parametrize("full", [False])
-@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
+@pytest.mark.parametrize("page", [BATCH_GUIDE], ids=name_of)
 async def test_a_revocation_without_a_worker_says_how_to_start_one(reader: Reader) -> None:
     reader.save("desk.py", ONE_BOOKING)
     await reader.type(Command("python desk.py", shown=""))
@@ -75,13 +75,21 @@ async def test_on_the_embedded_servers_a_revocation_with_a_graph_needs_no_worker
     await reader.type(Command("python tracker.py", shown="{1: 'Checkout fails', 2: 'Slow search'}"))
 
 
-@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
-async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:
+WITH_A_REAL_MODEL = """
+from app import book, sagas
+from langchain.agents import create_agent
+
+agent = sagas.wrap(create_agent("openai:smollm2", [book]))
+"""
+
+
+@pytest.mark.parametrize("page", [BATCH_GUIDE], ids=name_of)
+async def test_a_run_of_a_guides_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
     bundle = Path(__file__).with_name("smollm2.json")
     save_the_files(reader, page)
-    reader.save("model.py", 'model = "openai:smollm2"')
-    reader.save("test_it.py", f"def test_it(replay): replay('app:agent', {str(bundle)!r}, recorded=['*'])")
+    reader.save("real.py", WITH_A_REAL_MODEL)
+    reader.save("test_it.py", f"def test_it(replay): replay('real:agent', {str(bundle)!r}, recorded=['*'])")
 
     await reader.type(Command("env -u OPENAI_API_KEY python -m pytest -q", shown="…1 passed in…"))
 
