@@ -26,7 +26,6 @@ import countermand
 from countermand import Countermand
 from countermand.agents.langgraph.options import NESTING, OptionNestingRule, TransactionOptions
 from countermand.runtime.doctor.facts import VARIABLES
-from countermand.saga import SagaOptions
 from countermand.saga.model.exception_formatting import counted
 from countermand.settings import PREFIX
 from countermand.tools.options import (
@@ -165,11 +164,9 @@ def _settings_tables() -> str:
 _WITH_OPTIONS = (
     Countermand,
     Countermand.wrap,
-    Countermand.transaction,
     countermand.Policy,
     countermand.Limits,
     countermand.Selection,
-    SagaOptions,
 )
 
 TABLES: dict[str, Callable[[], str]] = {
