@@ -19,7 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
-from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, probe_shows_another
+from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, probe_shows_another, without_later_calls
 from countermand.saga.execution.later_sagas import harmed_sagas
 from countermand.saga.execution.reset_guards import undone_before_reset
 from countermand.saga.execution.results import (
@@ -167,6 +167,8 @@ async def _undo_step(
         loaded = await _load_call(step, tool)
         if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
+        if loaded.call.may_be_redone:
+            tool = without_later_calls(tool)
 
         # An undo that is pending at its provider has passed this check.
         must_ask = not step.is_forced and loaded.call.undo_reference is None

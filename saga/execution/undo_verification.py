@@ -28,7 +28,7 @@ from pathlib import Path
 from pydantic import BaseModel
 from temporalio import activity
 
-from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, was_made_again
+from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, may_have_been_made_again
 from countermand.saga.execution.results import UnserializableResult, result_payload
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput, UndoRecheck
 from countermand.saga.model.backoff import Backoff
@@ -197,7 +197,7 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
         is_found = await finds_effect(tool, call, args)
         if is_found is None and not check.was_undone:
             # The undo has found nothing, and only another one can show whether the effect was hidden.
-            if not declared_locks(call.locks) and await was_made_again(call):
+            if not declared_locks(call.locks) and await may_have_been_made_again(call):
                 _check_overwrite_chosen(call, f"it was not found at first, and now {ANOTHER_EFFECT}")
             return None
     # Until the last recheck, the probe may lag behind the undo.

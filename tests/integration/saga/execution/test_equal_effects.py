@@ -1,4 +1,4 @@
-"""An undo by values leaves an equal effect alone that was made after its call."""
+"""An undo or a watch by values leaves an equal effect alone that was made after its call."""
 
 import asyncio
 import itertools
@@ -14,20 +14,23 @@ import pytest
 
 from countermand import Call, Countermand, Matches, SagaRolledBack, Selection, UndoResult, compensable
 from countermand.operations import NotRevocable, settled
+from countermand.saga.model.default_timeouts import SHORT_WAIT
 from tests.support.own_graphs import simulated_settings
+
+SOON = timedelta(milliseconds=300)
 
 
 class Hotel:
     """Its cancellation takes a guest's name, and removes the newest booking under it."""
 
-    def __init__(self, sagas: Countermand, probe: str | None = None) -> None:
+    def __init__(self, sagas: Countermand, probe: str | None = None, lands_within: timedelta = SOON) -> None:
         self.sagas = sagas
         self.guest = uuid.uuid4().hex
         self.since = datetime.now(UTC)
         self.bookings: dict[int, dict[str, Any]] = {}
         self._numbers = itertools.count(1)
         self.tool = compensable(
-            undo=self.cancel, probe=probe and getattr(self, probe), visible_within=timedelta(milliseconds=300)
+            undo=self.cancel, probe=probe and getattr(self, probe), lands_within=lands_within, visible_within=SOON
         )(self.book)
         sagas.add(self.tool)
 
@@ -55,7 +58,8 @@ class Hotel:
 
 @pytest.fixture
 def sagas(tmp_path: Path) -> Generator[Countermand]:
-    with Countermand(settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as application:
+    settings = simulated_settings(tmp_path).model_copy(update={"recovery_seconds": 0})
+    with Countermand(settings=settings, name=uuid.uuid4().hex) as application:
         yield application
 
 
@@ -128,3 +132,41 @@ async def test_the_repeat_of_an_undo_leaves_the_booking_of_another_saga(
     report = await settled(await sagas.client(), await asyncio.to_thread(give_up))
 
     assert (report.state, [*hotel.bookings]) == (state, [2])
+
+
+@pytest.mark.parametrize(("lands_late", "state"), [(False, "compensated"), (True, "needs_attention")])
+async def test_a_watch_tells_the_guests_next_booking_from_a_late_request(
+    sagas: Countermand, lands_late: bool, state: str
+) -> None:
+    class Lossy(Hotel):
+        def book(self, guest: str) -> dict[str, Any]:
+            """Lose the first request."""
+            if not is_watched.is_set():
+                raise TimeoutError(guest)
+            return super().book(guest)
+
+        def all(self, call: Call) -> Matches:
+            if call.step.may_be_redone:
+                is_watched.set()
+                has_booked_again.wait()
+            return super().all(call)
+
+    def give_up() -> Any:
+        with pytest.raises(SagaRolledBack) as raised:
+            hotel.commit()
+        return raised.value.report
+
+    is_watched, has_booked_again = threading.Event(), threading.Event()
+    # A saga would wait for a shorter delay, and need no watch.
+    hotel = Lossy(sagas, "all", lands_within=SHORT_WAIT + SOON)
+    lost = asyncio.create_task(asyncio.to_thread(give_up))
+    assert await asyncio.to_thread(is_watched.wait, 30)
+    await asyncio.to_thread(hotel.commit)
+    hotel.bookings[1]["status"] = "confirmed"
+    if lands_late:
+        hotel.book(hotel.guest)
+    has_booked_again.set()
+
+    report = await settled(await sagas.client(), await lost)
+
+    assert (report.state, [*hotel.bookings]) == (state, [1, 2] if lands_late else [1])
