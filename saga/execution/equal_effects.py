@@ -21,6 +21,7 @@ from countermand.saga.history.temporal_queries import SAGA_STATE, bounded_gather
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.serialization import leaves_in
@@ -28,7 +29,9 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject, Principal, ProbeAnswer, ProbeResult, StepContext
 from countermand.saga.records.search import ids_in
 
-ANOTHER_EFFECT = "its undo by values could hit an equal effect that was made since"
+ANOTHER_EFFECT = for_developer(
+    "its undo could hit an equal effect that was made since", 'if the undo names it by an id, declare undo_by="id"'
+)
 
 _MOST_READ = 500
 """If more sagas have run since a call, their histories are not read, and a person decides."""

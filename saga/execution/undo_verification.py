@@ -198,7 +198,7 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
         if is_found is None and not check.was_undone:
             # The undo has found nothing, and only another one can show whether the effect was hidden.
             if not declared_locks(call.locks) and await may_have_been_made_again(call):
-                _check_overwrite_chosen(call, f"it was not found at first, and now {ANOTHER_EFFECT}")
+                _check_overwrite_chosen(call, f"it was not found at first, and a repeat of {ANOTHER_EFFECT}")
             return None
     # Until the last recheck, the probe may lag behind the undo.
     if not is_found or not check.is_last:
