@@ -44,6 +44,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
+from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -340,6 +341,8 @@ class StepCall:
         """Return the saga's reply, or this process's own refusal, which the saga only logs."""
         try:
             await self._await_siblings()
+            if self._tool.effect is EffectKind.IRREVERSIBLE:
+                return await self._send_after_corrections(caller)
             return await self._send_when_admitted(caller)
         except PolicyRefused as refusal:
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
@@ -361,6 +364,25 @@ class StepCall:
                 # As in ``CallWaits``, the task has to pause even if its code swallows this.
                 self._task.pause = self._task.pause or tuple(pause.args[0])
                 raise
+
+    async def _send_after_corrections(self, caller: WaitingCaller) -> SagaReply:
+        """Send an irreversible call once parallel tasks have corrected their refusals. Raises ``PolicyRefused``."""
+        transaction = self._transaction
+        wait = partial(transaction.pivots.wait, self._record, caller, transaction.saga_options.lock_timeout)
+        is_new_pivot = not (self._record.done or self._tool.outbox)
+        if is_new_pivot and transaction.pivots.expects_correction(self._record) and not await wait():
+            raise PolicyRefused("pivot", "it can't be undone, and a parallel call is still refused")
+
+        # The saga refuses the call if one that overlaps with it fails. It can't know whether a correction will follow.
+        known_calls = 0
+        while True:
+            reply = await self._send_when_admitted(caller)
+            if PARALLEL_FAILED not in reply.error or not await wait():
+                return reply
+            if known_calls == len(transaction.calls.records):
+                # No call was made since the last try, so another would end in the same way.
+                return reply
+            known_calls = len(transaction.calls.records)
 
     async def _send_when_admitted(self, caller: WaitingCaller) -> SagaReply:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""

@@ -54,6 +54,7 @@ class CallTable:
         records: The calls, in the order in which they were first made.
         shifts: The latest argument ``by`` of ``shift``, for each graph and superstep.
         running_graphs: The graphs that have started and not ended.
+        running_tasks: The same for tasks.
         matched_by_task: The ids of the models' calls that only their answering task has connected with a row.
         lock: Held during each change.
     """
@@ -62,6 +63,7 @@ class CallTable:
         self.records: list[CallRecord] = []
         self.shifts: dict[str, int] = {}
         self.running_graphs: set[tuple[TaskPosition, str]] = set()
+        self.running_tasks: set[TaskPosition] = set()
         self.matched_by_task: tuple[str, ...] = ()
         self.lock = threading.RLock()
 
@@ -72,6 +74,7 @@ class CallTable:
         # Positions are ordered by their supersteps, so this is the least one that the task can affect.
         superstep = (*position[:-1], position[-1]._replace(path=""))
         with self.lock:
+            self.running_tasks.add(position)
             affected = [record for record in self.records if record.position >= superstep or record.held_by]
             if not affected:
                 return
@@ -90,6 +93,10 @@ class CallTable:
     def task_returned(self, position: TaskPosition) -> None:
         """Record that a task will not run again, so that LangGraph gives back nothing which was set aside within it."""
         self._forget_holders(lambda holder: is_below(holder, position) or is_handled(holder, by=position))
+
+    def task_stopped(self, position: TaskPosition) -> None:
+        """Record that a task's code has returned, paused or failed."""
+        self.running_tasks.discard(position)
 
     def code_failed(self, failed: Tasks) -> None:
         """Unclaim the calls of some tasks, whose refusals still count unless they are tried again."""

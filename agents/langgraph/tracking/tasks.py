@@ -219,6 +219,7 @@ class TaskTracker(GraphCallbackHandler):
                 self.completion.check_structured_response(graph)
             self._end_graph(graph, self._within.get(run_id), None)
         elif attempt := self._task_of(run_id):
+            self._calls.task_stopped(attempt.task.position)
             of_call = attempt.task.pause
             self._pause_anyway(attempt, attempt.children.open_interrupts if of_call is None else of_call)
             self._undeclared.record(attempt.graph, self.completion.answered_without_tool(outputs))
@@ -240,26 +241,35 @@ class TaskTracker(GraphCallbackHandler):
                 raise hidden
             return
 
-        failed_task = self._task_of(run_id)
-        if failed_task:
-            failed_task.error = error
-            if isinstance(error, ParentCommand):
-                failed_task.children.parent_stopped()
-                self._handoffs.task_left_graph(failed_task.agent_node, error)
-            # The node returns no answers, so nothing shows which of those calls it has made.
-            self._undeclared.record(failed_task.graph, failed_task.may_call)
-        if attempt and isinstance(error, GraphInterrupt):
+        if failed_task := self._task_of(run_id):
+            try:
+                self._task_raised(failed_task, error)
+            finally:
+                # Only now, so that a call which waits for this task sees that it has failed.
+                self._calls.task_stopped(failed_task.task.position)
+        elif attempt and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             attempt.graph.interrupted = True
-            if failed_task:
-                self._record_pause(failed_task, error)
+        elif is_failure(error):
+            self._record_failure(run_id)
+
+    def _task_raised(self, attempt: _TaskAttempt, error: BaseException) -> None:
+        """Record that a task has failed, has paused, or has jumped to a parent graph."""
+        attempt.error = error
+        if isinstance(error, ParentCommand):
+            attempt.children.parent_stopped()
+            self._handoffs.task_left_graph(attempt.agent_node, error)
+        # The node returns no answers, so nothing shows which of those calls it has made.
+        self._undeclared.record(attempt.graph, attempt.may_call)
+        if isinstance(error, GraphInterrupt):
+            self._record_pause(attempt, error)
             return
 
         # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
-        if failed_task and isinstance(error, Exception):
-            self._pause_anyway(failed_task, failed_task.task.pause)
+        if isinstance(error, Exception):
+            self._pause_anyway(attempt, attempt.task.pause)
         if is_failure(error):
-            self._record_failure(run_id)
+            self._record_failure(attempt.run_id)
 
     @override
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
@@ -627,13 +637,13 @@ class TaskTracker(GraphCallbackHandler):
         if attempt.counters:
             attempt.counters.discard_output()
         interrupt = GraphInterrupt(swallowed)
-        attempt.graph.interrupted = True
         self._record_pause(attempt, interrupt)
         raise interrupt
 
     def _record_pause(self, attempt: _TaskAttempt, interrupt: GraphInterrupt) -> None:
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
+        attempt.graph.interrupted = True
         attempt.children.parent_stopped()
         if caller := self._caller_of(attempt):
             caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)

@@ -29,6 +29,7 @@ from countermand.agents.langgraph.approvals import TextApprovalPrompt
 from countermand.agents.langgraph.graph_tools import GraphTools
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
 from countermand.agents.langgraph.table.attempts import ToolAttemptResult
+from countermand.agents.langgraph.table.pivot_queue import PivotQueue
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionBuffer
 from countermand.agents.langgraph.transaction.earlier_sagas import EarlierSagas
@@ -189,6 +190,7 @@ class Transaction:
         recorder: Set if the run is recorded or replayed.
         run_state: What the saga stores for a run that resumes this one.
         calls: Its table of calls.
+        pivots: Its irreversible calls that wait for the correction of a refused one.
         refused_attempts: What the tools of refused calls have raised or returned, by the identities of those calls.
         graph_tools: The tools of the graph that is running.
         reads: What the run has read, as far as the policy needs to know.
@@ -219,6 +221,7 @@ class Transaction:
 
         self.run_state = RunState()
         self.calls = self.run_state.calls
+        self.pivots = PivotQueue(self.calls)
         self.refused_attempts: dict[str, ToolAttemptResult] = {}
         self.graph_tools = GraphTools(engine.activities.registry)
         self.reads = ReadTracker(self.graph_tools)

@@ -1,0 +1,76 @@
+"""Holds an irreversible call back while a parallel task may still correct a refused call.
+
+Nothing can be rolled back after an irreversible call, so it is not made while a refusal stands. But refusing it at once
+would roll back a run whose other task is about to recover::
+
+    task 1    book("Ritz") is refused              book("Plaza") is done
+    task 2    send_email() waits ......................................... and is made
+
+If task 1 ends without that correction, the e-mail is refused.
+"""
+
+import asyncio
+from datetime import timedelta
+from itertools import takewhile
+
+from countermand.agents.langgraph.table.call_table import CallTable
+from countermand.agents.langgraph.table.refusals import unresolved_refusals
+from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.task_positions import are_parallel, is_below
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.model.backoff import Backoff
+
+_POLL_BACKOFF = Backoff(0.005, 0.1)
+"""Seconds between two looks at the table, which other threads change."""
+
+
+class PivotQueue:
+    """The irreversible calls of one transaction that wait for corrections. Use it on the engine's loop."""
+
+    def __init__(self, calls: CallTable) -> None:
+        self._calls = calls
+        self._waiting: list[CallRecord] = []
+
+    def expects_correction(self, call: CallRecord) -> bool:
+        """Whether a task that runs in parallel with a call has a refusal that would roll the saga back."""
+        # A call without a refusal has only been interrupted.
+        refused = [each for each in self._unresolved(call) if each.refusal and not each.may_be_refused]
+        return any(self._may_be_corrected(each, call) for each in refused)
+
+    async def wait(self, call: CallRecord, caller: WaitingCaller, at_most: timedelta) -> bool:
+        """Wait for the other calls and their corrections, and return whether all is well, so that a call may be made.
+
+        ``at_most`` ends a deadlock that only the application can see, as when the other task waits for this one.
+        """
+        self._waiting.append(call)
+        try:
+            for pause in _POLL_BACKOFF.seconds(at_most.total_seconds()):
+                with self._calls.lock:
+                    if not self._is_undecided(call):
+                        return not (self._unresolved(call) or any(each.has_failed for each in self._calls.records))
+                if caller.left:
+                    break
+                await asyncio.sleep(pause)
+            return False
+        finally:
+            self._waiting.remove(call)
+
+    def _is_undecided(self, call: CallRecord) -> bool:
+        """Whether another call is under way, or may be corrected. Those that came here earlier wait for this one."""
+        skipped = {each.identity for each in (call, *self._ahead_of(call))}
+        running = {each.identity for each in self._calls.records if each.running and not each.superseded}
+        return bool(running - skipped) or any(self._may_be_corrected(each, call) for each in self._unresolved(call))
+
+    def _may_be_corrected(self, refused: CallRecord, call: CallRecord) -> bool:
+        """Whether the code of a refusal is still at work, and needs neither a call nor one that waits before it."""
+        waiting = [call, *self._ahead_of(call)]
+        around = [task for task in self._calls.running_tasks.copy() if is_below(refused.position, task)]
+        return any(all(are_parallel(task, each.position) for each in waiting) for task in around)
+
+    def _ahead_of(self, call: CallRecord) -> list[CallRecord]:
+        return [*takewhile(lambda each: each is not call, self._waiting)]
+
+    def _unresolved(self, call: CallRecord) -> list[CallRecord]:
+        """The refusals that neither a call nor a finished one replaces. One that is under way may be refused too."""
+        with self._calls.lock:
+            return unresolved_refusals([each for each in self._calls.records if each is call or not each.running])
