@@ -62,6 +62,7 @@ _INTERRUPT = "__interrupt__"
 _RESUME = "__resume__"
 _ERROR = "__error__"
 _HANDLED_ERROR = "__error_source_node__"
+_RETURN = "__return__"
 _SENDS = "__pregel_tasks"
 
 _NO_OUTPUT = {_INTERRUPT, _ERROR, _HANDLED_ERROR, _RESUME}
@@ -124,6 +125,11 @@ def interrupt_writes(interrupts: tuple[Interrupt, ...]) -> Sequence[tuple[str, o
 def is_result(cached: object) -> bool:
     """Whether what a task gives to the cache is its result. LangGraph 1.2.9 also gives it a pause or a failure."""
     return any(channel not in _NO_OUTPUT for channel, _ in cast("Iterable[tuple[str, object]]", cached))
+
+
+def has_returned(cached: object, result: object) -> bool:
+    """Whether what a ``@task`` gives to the cache has this very object as its result."""
+    return (_RETURN, id(result)) in {(channel, id(value)) for channel, value in cast("Iterable[Any]", cached)}
 
 
 def without_partial_output(writes: Sequence[tuple[str, object]]) -> Sequence[tuple[str, object]]:

@@ -13,6 +13,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from copy import copy
 from dataclasses import fields, is_dataclass, replace
 from functools import lru_cache
 from typing import Any, cast, get_args
@@ -115,15 +116,27 @@ def _default_in(schema: JsonValue) -> JsonValue:
     return json.dumps(default, sort_keys=True)
 
 
-def state_read_by(invocation: ToolInvocation, *, is_from_channels: bool) -> dict[str, str]:
+def state_read_by(invocation: ToolInvocation, initial: Mapping[str, object]) -> dict[str, str]:
     """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``.
 
-    If no code of the application has built that state, a field that nothing has written has its default. That is left
-    out, since one such as ``datetime.now`` differs in each execution.
+    A default is left out, since one such as ``datetime.now`` differs in each execution. A field has its default if
+    nothing has written it to the graph, and it still has the ``initial`` value with which the task began.
     """
     state = _injected_state(invocation)
-    defaults = filter(is_unset, state) if is_from_channels else ()
-    return _digests({name: state[name] for name in state.keys() - {*_CHANGES_IN_A_REPEAT, *defaults}})
+    read = _digests({name: state[name] for name in state.keys() - _CHANGES_IN_A_REPEAT})
+    defaults = _digests({name: initial[name] for name in filter(is_unset, read.keys() & initial.keys())})
+    return dict(read.items() - defaults.items())
+
+
+def initial_fields(state: object) -> dict[str, object]:
+    """The fields of a state whose class may have defaults, copied because a node may change them in place."""
+    values: dict[str, object] = getattr(state, "__dict__", {})
+    return {name: copy(value) if _is_container(value) else value for name, value in values.items()}
+
+
+def _is_container(value: object) -> bool:
+    """Whether a value is plain data that can be changed. The copy of another object could close its connection."""
+    return isinstance(value, dict | list | set | BaseModel) or is_dataclass(value)
 
 
 def injected_by_caller(invocation: ToolInvocation) -> dict[str, str]:

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mappi
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from types import CoroutineType, FunctionType, NoneType
 from typing import Any, cast, override
 
@@ -31,6 +32,7 @@ from countermand.agents.langgraph.internals import (
     as_output,
     check_supported,
     configured,
+    has_returned,
     is_result,
 )
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
@@ -525,6 +527,7 @@ class EffectFreeNodeCache(BaseCache[object]):
         self._calls = transaction.calls
         self._unfinished = transaction.run_state.unfinished
         self._reads = transaction.reads
+        self._task_results = transaction.task_results
 
     @override
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
@@ -554,14 +557,16 @@ class EffectFreeNodeCache(BaseCache[object]):
         if self._reads.is_tainted:
             return {}
         # A key begins with its namespace, and a value with the task's writes, which may be a pause or a failure.
-        return {key: value for key, value in pairs.items() if is_result(value[0]) and not self._made_steps(key[0])}
+        return {key: value for key, value in pairs.items() if is_result(value[0]) and self._is_pure(key[0], value[0])}
 
-    def _made_steps(self, namespace: Namespace) -> bool:
-        """Whether the node whose result belongs in a namespace of the cache has made a call in this run."""
-        paths = [segment.path for record in self._calls.records for segment in record.position]
+    def _is_pure(self, namespace: Namespace, writes: object) -> bool:
+        """Whether the node or ``@task`` that has written a result is known, and has made no call in this run."""
         match namespace:
             case (_, _, node):
-                return any(path.startswith(f"{node}[") for path in paths)
+                names = {node}
             case _:
-                # The functional API does not name its task here, so any call of the run may be that task's.
-                return bool(paths)
+                # The functional API does not name its task here, so that is found by the object that it has returned.
+                names = {name for name, result in self._task_results if has_returned(writes, result)}
+        # Another task may have taken a call over meanwhile.
+        positions = [position for record in self._calls.records for position in (record.position, *record.held_by)]
+        return bool(names) and names.isdisjoint(segment.node for segment in chain.from_iterable(positions))

@@ -160,8 +160,7 @@ class StepCall:
         record = self._record
         try:
             if not self._is_read:
-                state = state_read_by(self._invocation, is_from_channels=self._task.passes_on_channels)
-                record.check_state(state | self._site.injected)
+                record.check_state(self._state_read() | self._site.injected)
             # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
             if not record.committed_in:
                 self._transaction.prepare(self._invocation.tool.definition)
@@ -184,6 +183,14 @@ class StepCall:
             if self._is_read or self._reply.repeated:
                 # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
                 record.superseded = True
+
+    def _state_read(self) -> dict[str, str]:
+        """The digests of the fields of the graph's state that the tool gets, without their defaults."""
+        initial = self._task.initial_state
+        if not self._task.is_tool_node:
+            # Say a node has set a field for the first call, and leaves its default now. That is a change.
+            initial = {name: initial[name] for name in initial.keys() - self._record.digests.state.keys()}
+        return state_read_by(self._invocation, initial)
 
     def _record_reply(self) -> None:
         """Record the saga's final reply in the table."""

@@ -37,7 +37,7 @@ class TaskContext:
         outer: The execution within which it runs, if any.
         is_tool_node: Whether its node is known to be LangGraph's ``ToolNode``, and not the application's own code.
         node: The name of its node.
-        passes_on_channels: Whether it is a ``ToolNode`` that gives its tools the graph's state as it is.
+        initial_state: The fields with which it began, if LangGraph has built an object from the graph's state for it.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it or its children has paused the run. The task must then end with these
             interrupts, even if its code swallows them. The tuple is empty if a parallel task raises the request.
@@ -55,7 +55,7 @@ class TaskContext:
     outer: TaskContext | None = None
     is_tool_node: bool = False
     node: str = ""
-    passes_on_channels: bool = False
+    initial_state: Mapping[str, object] = field(default_factory=dict[str, object])
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
     finished: set[str] = field(default_factory=set[str])

@@ -53,6 +53,7 @@ from countermand.agents.langgraph.task_positions import (
     TaskPosition,
     is_handled,
 )
+from countermand.agents.langgraph.tool_arguments import initial_fields
 from countermand.agents.langgraph.tracking.call_slots import CallSlots
 from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering, ChildTaskStart, last_start
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
@@ -230,6 +231,8 @@ class TaskTracker(GraphCallbackHandler):
                 self._unfinished.task_returned(attempt.task.position)
             if not attempt.task.is_left_over:
                 self._calls.task_returned(attempt.task.position)
+            if self._caller_of(attempt):
+                self._transaction.task_results.append((attempt.task.node, outputs))
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -528,7 +531,7 @@ class TaskTracker(GraphCallbackHandler):
             outer.task if outer else None,
             is_tool_node=is_tool_node,
             node=node,
-            passes_on_channels=is_tool_node and reads_channels(metadata),
+            initial_state=initial_fields(inputs) if reads_channels(metadata) else {},
         )
         self._tasks[task_id] = task
         if caller:

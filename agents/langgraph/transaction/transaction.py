@@ -192,6 +192,7 @@ class Transaction:
         calls: Its table of calls.
         pivots: Its irreversible calls that wait for the correction of a refused one.
         refused_attempts: What the tools of refused calls have raised or returned, by the identities of those calls.
+        task_results: What its ``@task``s have returned, with their names, by which a cache recognizes them.
         graph_tools: The tools of the graph that is running.
         reads: What the run has read, as far as the policy needs to know.
         decisions: The model calls and local refusals that the next request reports to the saga.
@@ -223,6 +224,7 @@ class Transaction:
         self.calls = self.run_state.calls
         self.pivots = PivotQueue(self.calls)
         self.refused_attempts: dict[str, ToolAttemptResult] = {}
+        self.task_results: list[tuple[str, object]] = []
         self.graph_tools = GraphTools(engine.activities.registry)
         self.reads = ReadTracker(self.graph_tools)
         self.decisions = AuditDecisionBuffer(engine)

@@ -96,7 +96,8 @@ class TimedData:
 @pytest.mark.parametrize("schema", [TimedModel, TimedData])
 @pytest.mark.parametrize("through", ["opened", None])
 @pytest.mark.parametrize("is_set", [False, True])
-def test_a_generated_default_is_no_change_of_the_state(sagas, desk, schema, through, is_set):
+@pytest.mark.parametrize("has_own_node", [False, True])
+def test_a_generated_default_is_no_change_of_the_state(sagas, desk, schema, through, *, is_set, has_own_node):
     @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
     @tool(description="Order.")
     def checkout(state: Annotated[Any, InjectedState(through)]) -> dict[str, int]:  # noqa: ARG001
@@ -105,8 +106,11 @@ def test_a_generated_default_is_no_change_of_the_state(sagas, desk, schema, thro
     def ask_model(state):
         return {"messages": [Scripted(script=["checkout:"]).invoke(state.messages)]}
 
+    def call_tools(state):
+        return ToolNode([checkout]).invoke(state)
+
     builder: Any = StateGraph(schema)
-    builder.add_sequence([ask_model, ToolNode([checkout])]).add_edge(START, "ask_model")
+    builder.add_sequence([ask_model, call_tools if has_own_node else ToolNode([checkout])]).add_edge(START, "ask_model")
     graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()))
     graph.invoke(GO, THREAD)
 
@@ -117,6 +121,36 @@ def test_a_generated_default_is_no_change_of_the_state(sagas, desk, schema, thro
         graph.invoke(Command(resume=APPROVE), THREAD)
 
     assert desk.booked == ([] if is_set else ["lamp"])
+
+
+class CartModel(BaseModel):
+    messages: Annotated[list[Any], add_messages]
+    cart: list[str] = Field(default_factory=list[str])
+
+
+@pytest.mark.parametrize("added", [(["lamp"], ["yacht"]), ([], ["yacht"]), (["lamp"], [])], ids=str)
+def test_a_default_that_its_node_changes_is_part_of_the_call(sagas, desk, added):
+    @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
+    @tool(description="Order.")
+    def checkout(cart: Annotated[Any, InjectedState("cart")]) -> dict[str, int]:
+        return desk.reserve(str(cart))
+
+    def ask_model(state):
+        return {"messages": [Scripted(script=["checkout:"]).invoke(state.messages)]}
+
+    def call_tools(state):
+        state.cart.extend(next(executions))
+        return ToolNode([checkout]).invoke(state)
+
+    executions = iter(added)
+    builder: Any = StateGraph(CartModel).add_sequence([ask_model, call_tools]).add_edge(START, "ask_model")
+    graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+
+    with pytest.raises(CountermandError, match="'cart' in the graph's state has changed"):
+        graph.invoke(Command(resume=APPROVE), THREAD)
+
+    assert desk.made == []
 
 
 def test_an_approval_is_not_used_for_a_state_with_a_new_field(sagas: Countermand, desk: Desk) -> None:

@@ -227,6 +227,30 @@ def test_the_cache_keeps_reads_but_no_effects(sagas: Countermand, desk: Desk, fu
     assert (desk.booked, len(reads)) == (["seat"], 0 if functional else 1)
 
 
+@pytest.mark.parametrize("name", [None, "look_up"])
+def test_a_task_without_a_call_is_cached_after_a_step(sagas: Countermand, desk: Desk, name: str | None) -> None:
+    reads: list[str] = []
+
+    @task(cache_policy=CachePolicy(), name=name)
+    def book(what: str) -> object:
+        return desk.book.invoke({"what": what})
+
+    @task(cache_policy=CachePolicy())
+    def read(what: str) -> str:
+        reads.append(what)
+        return f"the price of a {what}"
+
+    @entrypoint(cache=InMemoryCache())
+    def trip(what: str) -> str:
+        book(what).result()
+        return read(what).result()
+
+    for _ in range(2):
+        sagas.wrap(trip).invoke("seat")
+
+    assert (desk.booked, reads) == (["seat", "seat"], ["seat"])
+
+
 def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, desk: Desk) -> None:
     def ask(_state: object) -> None:
         interrupt("sure?")
