@@ -409,6 +409,7 @@ class ThreadUpdater:
         markers: The thread's markers, which say whether other runs may have overlapped with this one.
         fork: What the run has left behind when it began.
         run_id: As in ``GraphThread.append``.
+        notices: What the run's reply has to say about earlier sagas.
         turn_end: Set if the run has ended at a pause that commits.
         keeps_pause: Whether that pause can be resumed after the transaction's end.
     """
@@ -419,6 +420,7 @@ class ThreadUpdater:
     markers: ThreadSagaMarkers
     fork: ForkHandler
     run_id: object
+    notices: Sequence[str]
     turn_end: TurnEnd | None = None
     keeps_pause: bool = False
 
@@ -436,9 +438,17 @@ class ThreadUpdater:
             await self.thread.show_notice(undone, finished.notice, caller)
         elif undone:
             await self.thread.append_notice(undone, finished.notice, caller, run_id=self.run_id)
+        if finished.failure and self.notices:
+            await self._leave_notices(caller)
         # The markers miss a run that ends just after this one compares them (see ``saga_markers.py``).
         if not self.markers.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
+
+    async def _leave_notices(self, caller: WaitingCaller) -> None:
+        """Leave the notices of earlier sagas to the thread's next reply, since this run's caller gets an error."""
+        if origin := await self.thread.origin(caller):
+            saga_ref = origin.saga_ref.model_copy(update={"untold": tuple(self.notices)})
+            await self.thread.revise_saga_ref(origin, saga_ref, {}, caller)
 
     async def _end_turn(self, end: TurnEnd, caller: WaitingCaller, *, is_rolled_back: bool) -> bool:
         """Let the run that resumes the pause begin another saga, and return whether it can."""

@@ -83,7 +83,7 @@ class SagaResolver:
         claim: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
-        new_notices: For the run's reply: the rollbacks of earlier sagas of which the thread has only now learned.
+        new_notices: For the run's reply: the rollbacks of earlier sagas of which no reply has told.
         limit_check: Counts the spending of overlapping runs; None until the run has joined, or without a session limit.
     """
 
@@ -206,6 +206,7 @@ class SagaResolver:
         if origin is None:
             before = CheckpointSagaRef(saga="", run="")
         else:
+            self.new_notices = [*origin.saga_ref.untold]
             await self._add_overlapping_spending(origin, caller)
             if fork.starts_over:
                 # The checkpoint's saga was undone for this fork, so the run treats it as one that never had a step.
@@ -417,7 +418,7 @@ class SagaResolver:
         if not self._is_resuming or await self._notify(notices, caller):
             # In the thread, a notice follows its own request. In the reply, it follows a later one.
             untold = [report for report, _ in notices if had_effects(report)]
-            self.new_notices = [(await texts_of(transaction, report, earlier=True)).notice for report in untold]
+            self.new_notices += [(await texts_of(transaction, report, earlier=True)).notice for report in untold]
         return saga_ref
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
@@ -546,7 +547,7 @@ class SagaResolver:
 
         # By then the run has written checkpoints of its own, and a notice belongs after the newest.
         head = replace(thread, checkpoint_id=None)
-        self.updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
+        self.updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id, self.new_notices)
         transaction.threads.observers[self._thread_key] = self.updater
         # Otherwise the transaction marks its threads when it starts its saga.
         if transaction.saga_client.started:

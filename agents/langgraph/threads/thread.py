@@ -115,6 +115,7 @@ class CheckpointSagaRef(FrozenModel):
         has_ended_turn: Whether the saga has ended at the run's pause.
         committed_within: The last checkpoint whose paused node has made calls that were committed at such a pause.
         settled_calls: The ids of the calls with which the messages ended at the last such pause.
+        untold: The notices of earlier rollbacks that no reply has had, because the run has raised an error.
     """
 
     format: Literal[1] = 1
@@ -133,6 +134,7 @@ class CheckpointSagaRef(FrozenModel):
     has_ended_turn: bool = False
     committed_within: str = ""
     settled_calls: tuple[str, ...] = ()
+    untold: tuple[str, ...] = ()
 
 
 class _SagaRefRevision(FrozenModel):

@@ -46,6 +46,37 @@ def test_the_answer_begins_with_the_notice_and_only_once(sagas):
     assert agent.invoke(*said(""))["messages"][-1].text == "Done."
 
 
+@pytest.mark.parametrize("goes_on_with", [said("thanks")[0], None], ids=["a message", "a resume"])
+@pytest.mark.parametrize("errors", [1, 2])
+def test_the_notice_waits_for_a_run_that_has_a_reply(sagas, goes_on_with, errors):
+    outages = [LookupError("the model is down")] * errors
+    model = says(asks("book", what="seat"), asks("book", what="yacht"), *outages, "Welcome", "Bye")
+    desk, agent = with_open_question(sagas, model)
+    for _ in outages:
+        with pytest.raises(LookupError):
+            agent.invoke(*said("hello"))
+
+    reply = agent.invoke(goes_on_with, THREAD)["messages"][-1].text
+
+    assert desk.booked == []
+    assert reply.count(UNDONE) == 1
+    assert reply.endswith("Welcome")
+    assert agent.invoke(*said("bye"))["messages"][-1].text == "Bye"
+
+
+def test_it_also_outlasts_the_rollback_of_the_run_that_raises(sagas):
+    answers = [asks("book", what=what) for what in ("seat", "yacht", "bike")]
+    model = says(*answers, LookupError("the model is down"), "Welcome")
+    desk, agent = with_open_question(sagas, model, lambda request: request.tool_call["args"]["what"] != "bike")
+    with pytest.raises(LookupError):
+        agent.invoke(*said("a bike"))
+
+    reply = agent.invoke(*said("thanks"))["messages"][-1].text
+
+    assert (desk.made, desk.booked) == (["seat", "bike"], [])
+    assert UNDONE in reply
+
+
 @pytest.mark.parametrize("mode", ["values", "updates", "messages"])
 async def test_a_stream_ends_with_the_notice(sagas, mode):
     _, agent = with_open_question(sagas)
