@@ -140,11 +140,11 @@ class GeneratedValueMap:
         trial._pairs = self._pairs.copy()  # noqa: SLF001 - our own class
         return trial.learn(recorded, current, tool)
 
-    def guessed_ids(self) -> list[str]:
-        """Return the changed numbers, such as ``41 to 42``, that were taken for ids although nothing names them so."""
-        numbers = [text for text in self._pairs if text.isdecimal() and not _TIMESTAMP.fullmatch(text)]
+    def guessed_ids(self, keys: Collection[str]) -> list[str]:
+        """Return the changed numbers, such as ``41 to 42``, that are neither named as ids nor among new ``keys``."""
+        numbers = [text for text in self._pairs if _JSON_NUMBER.fullmatch(text) and not _TIMESTAMP.fullmatch(text)]
         unnamed = [(old, pair.current) for old in numbers for pair in self._pairs[old] if not pair.words & _ID_WORDS]
-        return [f"{old} to {new}" for old, new in dict.fromkeys(unnamed)]
+        return [f"{old} to {new}" for old, new in dict.fromkeys(unnamed) if new not in keys]
 
     def is_same_change(self, recorded: str, current: str, new_ids: Collection[str]) -> bool:
         """Compare two changes of the providers' state. Only a counter among ``new_ids`` may differ."""

@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Seque
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import chain
 from typing import cast
 
 from countermand.agents.langgraph.graph_tools import handoffs_in
@@ -29,7 +30,7 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.testing.fault_injection import FaultInjector, FaultPoint, InjectedFault, ObservedWrite
 from countermand.testing.fresh_process import FreshProcess
-from countermand.testing.generated_values import GeneratedValueMap
+from countermand.testing.generated_values import GeneratedValueMap, ids_in
 from countermand.testing.harness import application_of, isolated_client
 from countermand.testing.observed_run import ObservedRun
 from countermand.testing.provider_state import changes_between, result_of, state_reader, without_shared_parts
@@ -143,6 +144,7 @@ class ReplayDriver:
                 self.bundle = self._bundle_of(run)
             elif run.injector.target is None:
                 findings += [_with_advice(finding, self._how_to_repeat) for finding in self.differences(run)]
+                findings += self._changed_numbers(run)
             findings += await self._judge_providers(run)
 
         name = "no fault"
@@ -266,6 +268,19 @@ class ReplayDriver:
             findings = comparison.differences_without_saga() if run.is_plain else comparison.all_differences()
             yield from (self._located(run, index, finding) for finding in findings)
 
+    def _changed_numbers(self, run: ReplayRun) -> Iterator[Finding]:
+        """Yield a finding if a write returns another number, and nothing shows that this is a new id."""
+        if self.is_scripted:
+            # The same code has made the bundle, so only a counter can have changed.
+            return
+        changes = [*chain.from_iterable(sent.state_changes or () for sent in run.sent)]
+        if guessed := run.player.replacements.guessed_ids(ids_in(changes, [])):
+            yield Finding(
+                problem=f"numbers in the results of writes have changed, and may be no ids: {', '.join(guessed)}",
+                advice="Name an id like booking_id, let the state have it as the key of its row, or match it with "
+                f"volatile=.\n{_RECORD_AGAIN}",
+            )
+
     @property
     def _how_to_repeat(self) -> str:
         return "A run differs from the first: reset the providers with stage=." if self.is_scripted else _RECORD_AGAIN
@@ -357,8 +372,6 @@ class ReplayDriver:
             yield f"Not tested: the effects of {', '.join(unseen)}, since no state shows them."
         if steering := sorted(self.bundle.without_commands):
             yield f"Not tested: the Commands of {', '.join(steering)}. --record-again adds them to the bundle."
-        if guessed := run.player.replacements.guessed_ids():
-            yield f"Not tested: numbers in the results of writes have changed, as ids would: {', '.join(guessed)}."
         yield from changed_prompts(self.bundle, run.actual)
 
 

@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from itertools import count
 from typing import Annotated, Any, NotRequired
 
 import pytest
@@ -61,15 +62,36 @@ async def test_a_real_result_may_differ_only_in_ids_and_times(sagas: Countermand
             replay_bundle(graph, path, recorded=["*", "!*"])
 
 
-async def test_a_changed_number_that_is_only_guessed_to_be_an_id_gives_a_note(sagas: Countermand) -> None:
+async def test_a_changed_number_that_is_only_guessed_to_be_an_id_fails(sagas: Countermand) -> None:
     bugs: dict[str, object] = {"points": 120, "table_id": 41}
     graph = diner(sagas, bugs)
     path = await recorded(sagas, graph, "A table")
 
     bugs["table_id"] = 42
-    assert "as ids would" not in str(replay_bundle(graph, path, recorded=["*", "!*"]))
+    replay_bundle(graph, path, recorded=["*", "!*"])
     bugs["points"] = 130
-    assert "as ids would: 120 to 130." in str(replay_bundle(graph, path, recorded=["*", "!*"]))
+    with pytest.raises(AssertionError, match="may be no ids: 120 to 130"):
+        replay_bundle(graph, path, recorded=["*", "!*"])
+    replay_bundle(graph, path, recorded=["*", "!*"], volatile=r"(?<=points: )\d+|(?<=\"points\": \")\d+")
+
+
+async def test_a_changed_number_is_an_id_if_the_state_has_a_new_row_under_it(sagas: Countermand) -> None:
+    rows: dict[int, str] = {}
+    numbers = count(41)
+
+    @compensable(undo=lambda call: rows.pop(call.result))
+    def book(day: str) -> int:
+        rows[number := next(numbers)] = day
+        return number
+
+    model = ScriptedModel.calling("book", {"day": "Monday"})
+    graph = sagas.wrap(create_agent(model, [book], checkpointer=InMemorySaver()))
+    path = await recorded(sagas, graph, "A table")
+
+    for _ in range(2):
+        replay_bundle(graph, path, state=rows.copy)
+
+    assert (rows, next(numbers)) == ({41: "Monday"}, 44)
 
 
 async def test_a_changed_prompt_gives_a_note_and_another_date_does_not(sagas: Countermand) -> None:
