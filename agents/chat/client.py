@@ -9,7 +9,6 @@ A turn can take days, so sending a message and getting its answer are separate s
 """
 
 import asyncio
-import json
 import uuid
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
@@ -43,6 +42,7 @@ from countermand.agents.chat.session_state import (
 )
 from countermand.agents.chat.store import TEXT, conversations_of
 from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
+from countermand.agents.chat.withdrawals import WithdrawnSaga, read_withdrawn_saga
 from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     BUSY,
@@ -50,17 +50,17 @@ from countermand.agents.chat.workflows.chat_session import (
     KEY_REUSED,
     NOT_EDITABLE,
     NOT_OWNER,
+    UNDO_FOR_EDIT,
     UNKNOWN_TURN,
     ChatSession,
     reopen_session,
     start_session,
 )
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
+from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import read_report
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.runs import describe_workflow, why_gone
@@ -71,29 +71,18 @@ from countermand.saga.history.temporal_queries import (
     read_start_input,
 )
 from countermand.saga.idempotency.requests import check_key
-from countermand.saga.model.access import Ownership, TenantScope
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AccessDenied, AuditError, CountermandError, IdempotencyError, SagaRolledBack
 from countermand.saga.model.ids import RESERVED
-from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
-from countermand.saga.model.tool_descriptor import describe_undo
-from countermand.saga.model.types import EffectKind, JsonObject, Principal, SagaOptions
-from countermand.saga.recovery.revoking import NotRevocable
+from countermand.saga.model.types import JsonObject, Principal, SagaOptions
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
-from countermand.saga.revocation.client import revoke
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _BACKOFF = Backoff(0.05, 1, factor=1.5)
 """The pauses between requests for what has no long poll, such as a saga that has not been started yet."""
-
-_REASON = "its message was edited or answered again"
-"""The reason, for the audit log, with which an edit undoes a saga."""
-
-_MAX_ARGS = 200
-"""How many characters of a call's arguments the list of an edit's effects shows."""
 
 type _Updates = asyncio.Queue[SagaReport | str | asyncio.Task[object]]
 """What a turn's readers have found, and each of their tasks once it has ended."""
@@ -154,7 +143,7 @@ async def newest_request(client: Client, events: Sequence[HistoryEvent]) -> Turn
     """Return the last turn that a session has started in a history; None if it has started none."""
     for event in reversed(events):
         scheduled = event.activity_task_scheduled_event_attributes
-        if scheduled.activity_type.name in {ANSWER_MESSAGE, FOLLOW_SAGA}:
+        if scheduled.activity_type.name in {ANSWER_MESSAGE, FOLLOW_SAGA, UNDO_FOR_EDIT}:
             (request,) = await client.data_converter.decode(scheduled.input.payloads[:1], [TurnRequest])
             return request
     return None
@@ -463,24 +452,9 @@ def _fixed_settings(session: SessionInput | ChatClient) -> object:
     return session.model, session.graph.authority
 
 
-# Edit a message, or have it answered again: undo the sagas from there on, cut the conversation back, and send it.
+# Edit a message, or have it answered again: undo the sagas from there on, cut the conversation back, and answer it.
 #
-# Each undo is durable, and reports to the conversation. So an edit that stops halfway leaves a conversation that knows
-# what was undone, and can be repeated.
-
-
-@dataclass(frozen=True)
-class WithdrawnSaga:
-    """A saga that an edit or ``/undo`` withdraws, with its effects that may still be in place."""
-
-    id: str
-    is_open: bool
-    effects: tuple[WithdrawnEffect, ...]
-
-    @property
-    def is_undoable(self) -> bool:
-        """Whether any of its effects can be undone."""
-        return any(effect.undo for effect in self.effects)
+# The client only lists those sagas. The session does the rest, so that an edit outlives its client.
 
 
 @dataclass(frozen=True)
@@ -535,32 +509,25 @@ class PendingMessageEdit:
     async def send(
         self, message: SendMessageRequest, *, actor: str, idempotency_key: str | None = None
     ) -> AcceptedTurn:
-        """Undo the sagas, then send the new message with the old one's attachments. Raises like ``ChatClient.say``.
+        """Send the new message with the old one's attachments; its turn begins with the undos. Raises like ``say``.
 
         Args:
             message: The new message.
             actor: Who has confirmed the undos, as the audit log names people.
             idempotency_key: As in ``ChatClient.say``.
         """
-        message = message.model_copy(update={"attachments": self.attachments})
-        # The session has to see the key before anything is undone. So it first gets an edit with a wrong ``newest``,
-        # which it can't accept. A repeat of an earlier edit gets that edit's ticket, and a reused key raises.
+        undoes = [saga.id for saga in self.sagas if saga.is_open or saga.is_undoable]
+        remains = tuple(effect for effect in self.effects if effect.saga not in undoes)
+        withdrawn = WithdrawnTurns(first=self.edit.withdrawn.first, remains=remains)
+        edit = self.edit.model_copy(update={"withdrawn": withdrawn, "undoes": tuple(undoes), "actor": actor})
+        if self.problem:
+            # No sagas are listed, so the session must not accept it. But a repeat of an earlier edit gets its ticket.
+            edit = edit.model_copy(update={"newest": 0})
+        message = message.model_copy(update={"attachments": self.attachments, "edit": edit})
         try:
-            return await self._say(message, self.edit.model_copy(update={"newest": 0}), idempotency_key)
+            return await self.chat.say(message, idempotency_key)
         except MessageNotEditable as error:
-            if self.problem:
-                raise MessageNotEditable(self.problem) from error
-
-        residual_effects: list[WithdrawnEffect] = []
-        for saga in self.sagas:
-            residual_effects += await _undo(self.chat, saga, actor)
-        withdrawn = WithdrawnTurns(first=self.edit.withdrawn.first, remains=tuple(residual_effects))
-        return await self._say(message, self.edit.model_copy(update={"withdrawn": withdrawn}), idempotency_key)
-
-    async def _say(
-        self, message: SendMessageRequest, edit: MessageEditRequest, idempotency_key: str | None
-    ) -> AcceptedTurn:
-        return await self.chat.say(message.model_copy(update={"edit": edit}), idempotency_key)
+            raise MessageNotEditable(self.problem or str(error)) from error
 
 
 async def _stored_turn(chat: ChatClient, turn: int) -> StoredTurn:
@@ -579,54 +546,3 @@ async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[
         return await bounded_gather(lambda saga_id: read_withdrawn_saga(chat.client, saga_id), saga_ids)
     except SagaNotFound as error:
         raise MessageNotEditable(f"message {first} is too old to be edited") from error
-
-
-async def read_withdrawn_saga(client: Client, saga_id: str) -> WithdrawnSaga:
-    """Read which effects of a saga may be in place, and which of them an edit can undo."""
-    saga = await read_saga(client, saga_id)
-    tools = await tools_for(client, saga_id)
-    is_open = saga.running and saga.state is SagaState.OPEN
-    if saga.state is SagaState.COMPENSATED:
-        return WithdrawnSaga(saga_id, is_open, effects=())
-
-    residual_steps = {residual.step_no for residual in saga.residuals}
-    calls = [step for step in reversed(saga.steps) if step.tool != RESERVE_LIMIT]
-    writes = [step for step in calls if tools.named(step.tool).effect is not EffectKind.READ]
-    steps = [step for step in writes if step.no in residual_steps or step.in_effect]
-
-    # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.
-    is_before_pivot = all(tools.named(step.tool).effect is EffectKind.COMPENSABLE for step in steps)
-    can_be_undone = saga.state in LASTING or (is_open and is_before_pivot)
-
-    effects: list[WithdrawnEffect] = []
-    for step in steps:
-        tool = tools.named(step.tool)
-        # An empty text means that the edit will leave this effect in place.
-        undo = ""
-        if can_be_undone and tool.effect is EffectKind.COMPENSABLE:
-            undo = describe_undo(tool) or "undo"
-        args = cut_text(json.dumps(masked_json(step.args), ensure_ascii=False), _MAX_ARGS)
-        effects.append(WithdrawnEffect(saga=saga_id, tool=step.tool, args=args, undo=undo))
-    return WithdrawnSaga(saga_id, is_open, tuple(effects))
-
-
-async def roll_back_open_saga(client: Client, saga_id: str, reason: str) -> None:
-    """Cancel a saga that waits for the next message, and wait for its end."""
-    handle = client.get_workflow_handle(saga_id)
-    await if_found(handle.cancel(reason=reason))
-    with suppress(WorkflowFailureError):
-        await handle.result()
-
-
-async def _undo(chat: ChatClient, saga: WithdrawnSaga, actor: str) -> tuple[WithdrawnEffect, ...]:
-    """Roll back an open saga or revoke a committed one, and return the effects that remain."""
-    client = chat.client
-    if saga.is_open:
-        await roll_back_open_saga(client, saga.id, _REASON)
-    elif saga.is_undoable:
-        # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
-        with suppress(NotRevocable):
-            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON, scope=TenantScope(tenant=chat.tenant))
-
-    afterwards = await read_withdrawn_saga(client, saga.id)
-    return afterwards.effects

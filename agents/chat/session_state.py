@@ -60,19 +60,23 @@ class TurnState(StrEnum):
 
 
 class MessageEditRequest(FrozenModel):
-    """A request to cut a conversation back to before a message. The client first undoes the sagas from there on.
+    """A request to cut a conversation back to before a message. The session first undoes the sagas from there on.
 
     Attributes:
         turn: The message that is replaced.
         newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
-        withdrawn: The first turn that is removed, and the effects that the client could not undo.
+        withdrawn: The first turn that is removed, and the effects that can't be undone.
         context: The conversation before the replaced message; None if that was the first.
+        undoes: The sagas that are yet to be undone, newest first.
+        actor: Who has confirmed those undos, as the audit log names people.
     """
 
     turn: int
     newest: int
     withdrawn: WithdrawnTurns
     context: ContextRef | None = None
+    undoes: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    actor: str = Field(default="", exclude_if=not_)
 
 
 class SendMessageRequest(FrozenModel):

@@ -179,6 +179,7 @@ class CountermandPlugin(SimplePlugin):
                 self.sessions.answer_message,
                 self.sessions.follow_saga,
                 self.sessions.add_settlement,
+                self.sessions.undo_for_edit,
                 self.sessions.store_session,
                 self.sessions.reopen_session,
                 result_of_turn,

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import cast
 
 from langchain_core.messages import AIMessage
 from temporalio import activity
@@ -23,6 +24,7 @@ from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.session_state import (
     LateRollback,
+    MessageEditRequest,
     SessionInput,
     TurnRequest,
     TurnSummary,
@@ -31,11 +33,13 @@ from countermand.agents.chat.session_state import (
 from countermand.agents.chat.store import EXPIRED, ConversationStore
 from countermand.agents.chat.transcript import TurnTranscript, add_settlement
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
+from countermand.agents.chat.withdrawals import undo_for_edit
 from countermand.agents.chat.workflows.chat_session import (
     ADD_SETTLEMENT,
     ANSWER_MESSAGE,
     FOLLOW_SAGA,
     STORE_SESSION,
+    UNDO_FOR_EDIT,
     delete_run,
     reopen_session,
 )
@@ -141,6 +145,13 @@ class SessionActivities:
             request = NoticeRequest(report=late.report, principal=principal, thread_id=late.session, earlier=True)
             text = await self.graphs.write_notice(late.graph, request)
             return await add_settlement(self.store, late, text)
+
+    @activity.defn(name=UNDO_FOR_EDIT)
+    async def undo_for_edit(self, request: TurnRequest) -> MessageEditRequest:
+        """Undo the sagas of the turns that a message replaces, and return its edit with the effects that remain."""
+        async with heartbeats(sparse=True):
+            edit = cast("MessageEditRequest", request.message.edit)
+            return await undo_for_edit(activity.client(), edit, request.message.sender.tenant)
 
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:

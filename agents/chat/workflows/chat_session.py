@@ -67,6 +67,7 @@ ANSWER_MESSAGE = "answer_message"
 FOLLOW_SAGA = "follow_saga"
 ADD_SETTLEMENT = "add_settlement"
 STORE_SESSION = "store_session"
+UNDO_FOR_EDIT = "undo_for_edit"
 """The names of ``SessionActivities``."""
 
 _HEARTBEAT_TIMEOUT = timedelta(seconds=10)
@@ -159,7 +160,7 @@ class ChatSession:
             if self._late_reports:
                 await self._add_late_report()
             elif self._queue:
-                await self._run_turn()
+                await self._serve_message(self._queue[0].edit)
             elif not await wait_until(self._can_proceed, within=self._start.idle_after, summary="the next message"):
                 idle_state = self._next_input(is_stored=True)
                 await _execute(STORE_SESSION, self._id, idle_state)
@@ -192,7 +193,7 @@ class ChatSession:
         return ticket.model_copy(update={"is_repeat": not is_new})
 
     def _withdraw_from(self, edited_turn: int) -> None:
-        """Withdraw an edited turn and all later ones. The client has undone their sagas, also an open one."""
+        """Withdraw an edited turn and all later ones. Their sagas, also an open one, are undone before its turn."""
         del self._kept_turns[self._kept_turns.index(edited_turn) :]
         # A late copy of a withdrawn message must not be tried again.
         self._rolled_back.intersection_update(self._kept_turns)
@@ -266,7 +267,7 @@ class ChatSession:
 
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: MessageEditRequest) -> str:
-        """Return why an edit would be refused now, or an empty string. Clients check this before undoing anything."""
+        """Return why an edit would be refused now, or an empty string."""
         if self._closed or len(self._accepted) >= MAX_TURNS:
             return "the conversation accepts no more messages: start another one"
         if edit.newest != len(self._accepted):
@@ -382,6 +383,14 @@ class ChatSession:
     def _must_end(self) -> bool:
         """Whether this run starts no further turn."""
         return self._is_over() or self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
+
+    async def _serve_message(self, edit: MessageEditRequest | None) -> None:
+        """Run the next turn; or first the undos of its edit, whose reports have to reach the context before it."""
+        if edit is None or not edit.undoes:
+            await self._run_turn()
+            return
+        undone = await _execute(UNDO_FOR_EDIT, self._request(), result_type=MessageEditRequest)
+        self._queue[0] = self._queue[0].model_copy(update={"edit": undone})
 
     async def _run_turn(self) -> None:
         """Run the next turn to its end, and record how it has ended."""

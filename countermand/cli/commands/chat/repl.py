@@ -27,13 +27,11 @@ from countermand.agents.chat.client import (
     SessionClosed,
     ToolNotServed,
     TurnTerminated,
-    WithdrawnSaga,
-    read_withdrawn_saga,
-    roll_back_open_saga,
 )
 from countermand.agents.chat.session_state import MAX_TEXT, AcceptedTurn, SendMessageRequest
 from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.withdrawals import WithdrawnSaga, read_withdrawn_saga, roll_back_open_saga
 from countermand.agents.notices import NoticeRequest, build_notice, plain_reason
 from countermand.cli.commands.chat.display import (
     LiveStepDisplay,

@@ -1,6 +1,8 @@
 """Editing a message of a conversation, also while a saga spans messages."""
 
+import asyncio
 import operator
+import threading
 import uuid
 from collections.abc import AsyncGenerator
 from datetime import timedelta
@@ -10,7 +12,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Countermand, IdempotencyError, KeepOpenMiddleware, irreversible
+from countermand import Call, Countermand, IdempotencyError, KeepOpenMiddleware, compensable, irreversible
 from countermand.agents import TurnResult
 from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
 from countermand.agents.chat.served_graph import ServedGraph
@@ -91,6 +93,39 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     await decide_approval(chat.client, (await asked())[0], granted=False, by="grace")
     await chat.result(ticket)
     assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
+
+
+async def test_an_edit_is_finished_although_its_client_dies(sagas: Countermand, desk: Desk) -> None:
+    is_undoing = threading.Event()
+    has_died = threading.Event()
+
+    def cancel(call: Call[dict[str, int]]) -> None:
+        is_undoing.set()
+        assert has_died.wait(30)
+        desk.cancel(call.result)
+
+    @compensable(undo=cancel)
+    def book(what: str) -> dict[str, int]:
+        """Book it."""
+        return desk.reserve(what)
+
+    async def has_booked_paris() -> bool:
+        return "Paris" in desk.made
+
+    async with Countermand(book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        served = own.serve(clerk_with(book, model=Obedient(script=())), name="travel")
+        chat = await chat_with(own, served, "book:Rome", "book:taxi")
+        client = asyncio.create_task(edit(chat, 1, "book:Paris"))
+        assert await asyncio.to_thread(is_undoing.wait, 30)
+        client.cancel()
+        await asyncio.wait([client])
+        has_died.set()
+
+        await until(has_booked_paris, within=timedelta(seconds=30))
+
+        assert (desk.booked, desk.cancelled) == (["Paris"], [1, 0])
+        (ticket,) = await chat.tickets_from(3)
+        assert (await chat.result(ticket)).ending == "committed"
 
 
 @pytest.mark.real_temporal
