@@ -1,20 +1,10 @@
 """``TaskTracker``: the callback handler by which a run sees each task of its graph and of all graphs within it.
 
 The table of calls has to know which task makes a call, and which tasks fail or run again. LangGraph has no hook for
-that, so the tracker reads it from LangChain's callbacks. Those report a tree of runs, each with its parent's id::
-
-    the graph                     a ``TrackedGraphRun``
-      node "tools"                a task: its metadata has another task id than its parent's
-        tool "research"           within that task
-          a subagent's graph      a ``TrackedGraphRun``, known as such only when its first task starts
-            node "model"          a task, at a position below that of "tools"
-
-A task that LangGraph retries or resumes keeps its id, and gets a new LangChain run. Each is a ``_TaskAttempt``. An
-attempt may keep running after it, or an enclosing task, fails or times out (``TaskContext.is_left_over``).
+that, so the tracker reads it from LangChain's callbacks. ``run_tree.py`` keeps where each of their runs takes place.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast, override
 from uuid import UUID
@@ -47,7 +37,6 @@ from countermand.agents.langgraph.table.unfinished_work import AgentId
 from countermand.agents.langgraph.task_positions import (
     CALLED,
     DETACHED,
-    HANDLER,
     ChildTaskId,
     PositionSegment,
     TaskPosition,
@@ -60,6 +49,7 @@ from countermand.agents.langgraph.tracking.completion import AgentNode, Completi
 from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
 from countermand.agents.langgraph.tracking.pauses import PauseTracker, waits_for_call
+from countermand.agents.langgraph.tracking.run_tree import RunTree, TaskAttempt
 from countermand.agents.langgraph.tracking.undeclared_calls import UndeclaredCalls
 from countermand.agents.langgraph.transaction.message_forms import last_calls, unanswered_calls
 from countermand.tools.adapters.saga_tool import DECLARED, TASK, current_scope, error_in, message_in
@@ -69,35 +59,6 @@ MAY_CONTINUE = "__countermand_may_continue"
 
 _RETRY_TAG = "retry:attempt:"
 """Begins the tag that ``with_retry()`` gives to each attempt but the first."""
-
-
-@dataclass
-class _TaskAttempt:
-    """One attempt at a task.
-
-    Attributes:
-        id: LangGraph's id of the task, under which its writes are stored.
-        path: The names of the nodes and tools that lead to it, and of its own node.
-        agent_node: The agent that the task is, if it calls a model.
-        run_id: The id of the attempt's LangChain run.
-        children: The ``@task``s and subgraphs of all its task's attempts.
-        may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
-        detached: How many graphs with a thread of their own the attempt has run.
-        error: What the attempt has raised.
-        counters: LangGraph's objects of its task, once a callback from within that has shown them.
-    """
-
-    id: str
-    task: TaskContext
-    graph: TrackedGraphRun
-    path: tuple[str, ...]
-    agent_node: AgentNode
-    run_id: UUID
-    children: ChildTaskNumbering
-    may_call: Sequence[str]
-    detached: int = 0
-    error: BaseException | None = None
-    counters: ScratchpadCounters | None = None
 
 
 class SuperstepShift(NamedTuple):
@@ -158,12 +119,10 @@ class TaskTracker(GraphCallbackHandler):
         self._calls = outer.transaction.calls
         self._unfinished = outer.transaction.run_state.unfinished
         # By LangGraph's id of a task, its latest attempt.
-        self._attempts: dict[str, _TaskAttempt] = {}
-        # By the id of a LangChain run: the task within which it takes place, its parent, and what it is.
-        self._within: dict[UUID | None, _TaskAttempt | None] = {}
-        self._parents: dict[UUID | None, UUID | None] = {}
+        self._attempts: dict[str, TaskAttempt] = {}
+        self._runs = RunTree()
+        # By the id of a LangChain run: the graph or the model call that it is.
         self._graphs: dict[UUID | None, TrackedGraphRun] = {}
-        self._tool_names: dict[UUID | None, str] = {}
         self._agent_nodes: dict[UUID, AgentNode] = {}
         self._slots = CallSlots(outer.transaction)
 
@@ -186,7 +145,7 @@ class TaskTracker(GraphCallbackHandler):
         if not self._graphs:
             # The first LangChain run is the outermost graph.
             self._graphs[run_id] = self.root
-            self._within[run_id] = None
+            self._runs.add(run_id, None, None)
             self._calls.running_graphs.add(((), self.root.name))
             return
 
@@ -195,20 +154,19 @@ class TaskTracker(GraphCallbackHandler):
         # ``ChildTaskNumbering`` learns from this with which name and input a subgraph starts.
         last_start.set(ChildTaskStart(kwargs.get("name") or "", inputs))
         task_id: str = metadata.get(TASK, "")
-        outer = self._within.get(parent_run_id)
+        outer = self._runs.task_around(parent_run_id)
         # The runnables within a task have its metadata, too.
         is_within_that_task = outer is not None and outer.id == task_id
         # After a handoff, LangGraph runs the node's routers outside of its task's LangChain run.
         earlier = self._attempts.get(task_id)
-        if earlier and isinstance(earlier.error, ParentCommand) and self._parents[earlier.run_id] == parent_run_id:
+        if earlier and isinstance(earlier.error, ParentCommand) and earlier.parent_run_id == parent_run_id:
             attempt = earlier
-        elif task_id and parent_run_id in self._within and not is_within_that_task:
+        elif task_id and parent_run_id in self._runs and not is_within_that_task:
             attempt = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
         else:
             attempt = outer or self._attempts.get(task_id)
             self._find_counters()
-        self._within[run_id] = attempt
-        self._parents[run_id] = parent_run_id
+        self._runs.add(run_id, parent_run_id, attempt)
 
     @override
     def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
@@ -218,8 +176,8 @@ class TaskTracker(GraphCallbackHandler):
             self._read_messages(graph, outputs, graph.step + 1)
             if not graph.interrupted and _has_structured_response(outputs):
                 self.completion.check_structured_response(graph)
-            self._end_graph(graph, self._within.get(run_id), None)
-        elif attempt := self._task_of(run_id):
+            self._end_graph(graph, self._runs.task_around(run_id), None)
+        elif attempt := self._runs.task_of(run_id):
             self._calls.task_stopped(attempt.task.position)
             of_call = attempt.task.pause
             self._pause_anyway(attempt, attempt.children.open_interrupts if of_call is None else of_call)
@@ -231,12 +189,12 @@ class TaskTracker(GraphCallbackHandler):
                 self._unfinished.task_returned(attempt.task.position)
             if not attempt.task.is_left_over:
                 self._calls.task_returned(attempt.task.position)
-            if self._caller_of(attempt):
+            if attempt.caller:
                 self._transaction.task_results.append((attempt.task.node, outputs))
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        attempt = self._within.get(run_id)
+        attempt = self._runs.task_around(run_id)
         if graph := self._graphs.get(run_id):
             hidden = self._hidden_by_handoff(graph) if isinstance(error, ParentCommand) else None
             self._end_graph(graph, attempt, hidden or error)
@@ -244,7 +202,7 @@ class TaskTracker(GraphCallbackHandler):
                 raise hidden
             return
 
-        if failed_task := self._task_of(run_id):
+        if failed_task := self._runs.task_of(run_id):
             try:
                 self._task_raised(failed_task, error)
             finally:
@@ -256,7 +214,7 @@ class TaskTracker(GraphCallbackHandler):
         elif is_failure(error):
             self._record_failure(run_id)
 
-    def _task_raised(self, attempt: _TaskAttempt, error: BaseException) -> None:
+    def _task_raised(self, attempt: TaskAttempt, error: BaseException) -> None:
         """Record that a task has failed, has paused, or has jumped to a parent graph."""
         attempt.error = error
         if isinstance(error, ParentCommand):
@@ -296,16 +254,15 @@ class TaskTracker(GraphCallbackHandler):
     ) -> None:
         name = serialized["name"]
         self._notice_retry(parent_run_id, kwargs.get("tags"))
-        self._record_within_task(run_id, parent_run_id)
-        self._tool_names[run_id] = name
+        self._record_within_task(run_id, parent_run_id, name)
         self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
         self._transaction.graph_tools.tool_started(name, metadata or {})
 
-        if attempt := self._within[run_id]:
+        if attempt := self._runs.task_around(run_id):
             # A resumed run may begin with this task, and the policy must still know what the thread has read.
             attempt.task.messages = attempt.task.messages or current_messages()
             # A tool that another tool calls is not one of the calls in the model's message.
-            if parent_run_id not in self._tool_names:
+            if not self._runs.tool_of(parent_run_id):
                 call_id = kwargs.get("tool_call_id")
                 if slot := self._slots.assign(
                     attempt.task, attempt.graph, name, call_id, task_id=attempt.id, task_run=attempt.run_id
@@ -335,7 +292,7 @@ class TaskTracker(GraphCallbackHandler):
         if has_failed:
             self._record_failure(run_id)
         elif message := message_in(output):
-            self.completion.tool_answered(self._tool_names.get(run_id, ""), message.tool_call_id)
+            self.completion.tool_answered(self._runs.tool_of(run_id), message.tool_call_id)
 
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -355,13 +312,13 @@ class TaskTracker(GraphCallbackHandler):
         invocation_params: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        attempt = self._within.get(parent_run_id)
+        attempt = self._runs.task_around(parent_run_id)
         self._find_counters()
         # LangChain marks the calls that its middleware makes for itself, as for a summary.
         if attempt is None or "lc_source" in (metadata or {}):
             return
         agent_node = attempt.agent_node
-        path = self._path_to(parent_run_id)
+        path = self._runs.path_to(parent_run_id)
         is_within_tool = path != attempt.path
         if is_within_tool:
             if not (invocation_params or {}).get("tools"):
@@ -400,7 +357,7 @@ class TaskTracker(GraphCallbackHandler):
     def run_failed(self, error: BaseException | None) -> None:
         """Require the tasks through which an error has ended the run to run again, before a resumed run commits."""
         for attempt in [*self._attempts.values()]:
-            if attempt.error is error and not _is_in_handler(attempt) and attempt.graph.resumable:
+            if attempt.error is error and not attempt.is_in_handler and attempt.graph.resumable:
                 self._unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
 
     def last_call_ids(self) -> tuple[str, ...]:
@@ -411,7 +368,7 @@ class TaskTracker(GraphCallbackHandler):
 
     def _check_handoff(self, run_id: UUID, output: object) -> None:
         """Give the model an error in place of a handoff that can't take place together with its other calls."""
-        attempt = self._within.get(run_id)
+        attempt = self._runs.task_around(run_id)
         slot = attempt.task.slots.get(run_id) if attempt else None
         if attempt is None or slot is None:
             return
@@ -428,7 +385,7 @@ class TaskTracker(GraphCallbackHandler):
         Raised in the handoff's place, they let the graph be retried or resumed. The handoff's task then runs again.
         Interrupts on which no call depends are dropped, as they are without Countermand.
         """
-        tasks = [each for each in [*self._attempts.values()] if each.graph is graph and not self._caller_of(each)]
+        tasks = [each for each in [*self._attempts.values()] if each.graph is graph and not each.caller]
         pauses: list[GraphInterrupt] = []
         for attempt in tasks:
             error = attempt.error
@@ -442,26 +399,14 @@ class TaskTracker(GraphCallbackHandler):
             return None
         return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]])
 
-    def _task_of(self, run_id: UUID) -> _TaskAttempt | None:
-        """Return the attempt that a LangChain run is; None for a runnable within a task."""
-        attempt = self._within.get(run_id)
-        return attempt if attempt and attempt.run_id == run_id else None
-
-    def _caller_of(self, attempt: _TaskAttempt) -> _TaskAttempt | None:
-        """Return the task that has called a ``@task``; None for any other kind of task."""
-        if attempt.task.position[-1].graph != CALLED:
-            return None
-        return self._within[self._parents[attempt.run_id]]
-
-    def _record_within_task(self, run_id: UUID, parent_id: UUID | None) -> None:
+    def _record_within_task(self, run_id: UUID, parent_id: UUID | None, tool: str = "") -> None:
         """Register a LangChain run that belongs to the same task as its parent."""
-        self._within[run_id] = self._within.get(parent_id)
-        self._parents[run_id] = parent_id
+        self._runs.add(run_id, parent_id, self._runs.task_around(parent_id), tool)
         self._find_counters()
 
     def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
         """Unblock the calls of the same message that are waiting for this one."""
-        attempt = self._within.get(run_id)
+        attempt = self._runs.task_around(run_id)
         if attempt is None or run_id not in attempt.task.slots:
             return
         slot = attempt.task.slots.pop(run_id)
@@ -470,23 +415,13 @@ class TaskTracker(GraphCallbackHandler):
             # The calls that need this one pause without a question, so a middleware must not swallow this one's.
             attempt.task.pause = attempt.task.pause or tuple(error.args[0])
 
-    def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
-        """The names of the nodes and tools within which a LangChain run takes place."""
-        attempt = cast("_TaskAttempt", self._within[run_id])
-        tools: list[str] = []
-        while run_id is not None and run_id != attempt.run_id:
-            if run_id in self._tool_names:
-                tools.insert(0, self._tool_names[run_id])
-            run_id = self._parents.get(run_id)
-        return (*attempt.path, *tools)
-
     def _start_task(
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
-    ) -> _TaskAttempt:
+    ) -> TaskAttempt:
         """Register an attempt at a task, and unclaim the calls whose results the graph has lost with earlier ones."""
         node = metadata["langgraph_node"]
         step = metadata["langgraph_step"]
-        outer = self._within[parent_id]
+        outer = self._runs.task_around(parent_id)
         caller = outer if is_called(metadata) else None
         if caller:
             # A ``@task`` has no graph of its own, and belongs to that of its caller.
@@ -542,7 +477,7 @@ class TaskTracker(GraphCallbackHandler):
             children = ChildTaskNumbering(task_id, self._transaction, may_be_resumed=self.completion.continues)
         children.begin_attempt(task)
 
-        attempt = _TaskAttempt(task_id, task, graph, names, agent_node, run_id, children, may_call)
+        attempt = TaskAttempt(task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call)
         self._attempts[task_id] = attempt
         return attempt
 
@@ -568,7 +503,7 @@ class TaskTracker(GraphCallbackHandler):
 
     def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> TrackedGraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
-        outer = cast("_TaskAttempt", self._within[run_id])
+        outer = cast("TaskAttempt", self._runs.task_around(run_id))
         number = subgraph_number(task_id)
         if number is None:
             # The graph was invoked with a thread of its own. LangGraph gives it no number, so it is counted here.
@@ -582,7 +517,7 @@ class TaskTracker(GraphCallbackHandler):
 
         position = outer.task.position
         resumable = outer.graph.resumable and number is not None
-        graph = TrackedGraphRun(position, name, self._path_to(run_id), resumable)
+        graph = TrackedGraphRun(position, name, self._runs.path_to(run_id), resumable)
         self._graphs[run_id] = graph
 
         # The subgraph may make a call without the outer task's messages, which the policy has to know.
@@ -592,7 +527,7 @@ class TaskTracker(GraphCallbackHandler):
         self._calls.graph_started(position, name, step)
         return graph
 
-    def _end_graph(self, graph: TrackedGraphRun, outer: _TaskAttempt | None, error: BaseException | None) -> None:
+    def _end_graph(self, graph: TrackedGraphRun, outer: TaskAttempt | None, error: BaseException | None) -> None:
         """Record how a subgraph ended. ``WrappedGraphRun`` does that for the outermost graph, which has no task."""
         self._calls.running_graphs.discard((graph.parent, graph.name))
         if outer is None:
@@ -629,7 +564,7 @@ class TaskTracker(GraphCallbackHandler):
             case _:
                 pass
 
-    def _pause_anyway(self, attempt: _TaskAttempt, swallowed: tuple[Interrupt, ...] | None) -> None:
+    def _pause_anyway(self, attempt: TaskAttempt, swallowed: tuple[Interrupt, ...] | None) -> None:
         """Interrupt a task that ends although a call or a child within it waits, and drop what it has returned.
 
         Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
@@ -643,12 +578,12 @@ class TaskTracker(GraphCallbackHandler):
         self._record_pause(attempt, interrupt)
         raise interrupt
 
-    def _record_pause(self, attempt: _TaskAttempt, interrupt: GraphInterrupt) -> None:
+    def _record_pause(self, attempt: TaskAttempt, interrupt: GraphInterrupt) -> None:
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
         attempt.graph.interrupted = True
         attempt.children.parent_stopped()
-        if caller := self._caller_of(attempt):
+        if caller := attempt.caller:
             caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
@@ -659,7 +594,7 @@ class TaskTracker(GraphCallbackHandler):
         # A graph with a thread of its own returns at its interrupt, and the run goes on.
         if not any(segment.graph.startswith(DETACHED) for segment in position):
             self.pauses.task_paused(attempt.agent_node, interrupt)
-        if _is_in_handler(attempt) or attempt.task.is_left_over or not attempt.graph.resumable:
+        if attempt.is_in_handler or attempt.task.is_left_over or not attempt.graph.resumable:
             return
         path = attempt.agent_node.agent.path
         self._unfinished.task_paused(position, path)
@@ -670,34 +605,26 @@ class TaskTracker(GraphCallbackHandler):
     def _notice_retry(self, parent_id: UUID | None, tags: Sequence[str] | None) -> None:
         """Unclaim the calls of the earlier attempts of ``with_retry()``, which takes even an interrupt for an error."""
         if parent_id and any(tag.startswith(_RETRY_TAG) for tag in tags or ()):
-            attempt = self._within.get(parent_id)
+            attempt = self._runs.task_around(parent_id)
             if attempt and attempt.task.pause is None:
                 self._record_failure(parent_id)
 
     def _record_failure(self, run_id: UUID) -> None:
         """Unclaim the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
-        attempt = self._within.get(run_id)
+        attempt = self._runs.task_around(run_id)
         if attempt is None or attempt.task.is_left_over:
             # After a timeout, the failure of an attempt may be reported when the next one has begun.
             return
         if attempt.run_id == run_id:
             attempt.task.has_failed = True
             self._calls.task_failed(attempt.task.position)
-            if caller := self._caller_of(attempt):
+            if caller := attempt.caller:
                 caller.children.set_failed(cast("ChildTaskId", attempt.task.position[-1].child))
             return
         # Only a part of the task has failed, so only the calls and subgraphs within that part are unclaimed.
         for inner, unclaim in attempt.task.on_failure:
-            if self._is_within(inner, run_id):
+            if self._runs.is_within(inner, run_id):
                 unclaim()
-
-    def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
-        """Whether one LangChain run is another, or takes place within it."""
-        while inner is not None:
-            if inner == outer:
-                return True
-            inner = self._parents.get(inner)
-        return False
 
 
 def is_failure(error: BaseException | None) -> bool:
@@ -707,11 +634,6 @@ def is_failure(error: BaseException | None) -> bool:
 
 def _has_structured_response(output: object) -> bool:
     return isinstance(output, dict) and cast("dict[str, object]", output).get(STRUCTURED_RESPONSE) is not None
-
-
-def _is_in_handler(attempt: _TaskAttempt) -> bool:
-    """Whether a task is part of an error handler. That need not run again: its node may succeed on resume."""
-    return any(segment.path.startswith(HANDLER) for segment in attempt.task.position)
 
 
 def _only_call(inputs: object) -> str | None:
