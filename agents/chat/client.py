@@ -50,7 +50,6 @@ from countermand.agents.chat.workflows.chat_session import (
     KEY_REUSED,
     NOT_EDITABLE,
     NOT_OWNER,
-    UNDO_FOR_EDIT,
     UNKNOWN_TURN,
     ChatSession,
     reopen_session,
@@ -83,6 +82,9 @@ _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _BACKOFF = Backoff(0.05, 1, factor=1.5)
 """The pauses between requests for what has no long poll, such as a saga that has not been started yet."""
+
+_UNDO_SECONDS = 60
+"""How long the sender of an edit waits for its undos. The session continues them afterwards."""
 
 type _Updates = asyncio.Queue[SagaReport | str | asyncio.Task[object]]
 """What a turn's readers have found, and each of their tasks once it has ended."""
@@ -143,7 +145,7 @@ async def newest_request(client: Client, events: Sequence[HistoryEvent]) -> Turn
     """Return the last turn that a session has started in a history; None if it has started none."""
     for event in reversed(events):
         scheduled = event.activity_task_scheduled_event_attributes
-        if scheduled.activity_type.name in {ANSWER_MESSAGE, FOLLOW_SAGA, UNDO_FOR_EDIT}:
+        if scheduled.activity_type.name in {ANSWER_MESSAGE, FOLLOW_SAGA}:
             (request,) = await client.data_converter.decode(scheduled.input.payloads[:1], [TurnRequest])
             return request
     return None
@@ -509,7 +511,7 @@ class PendingMessageEdit:
     async def send(
         self, message: SendMessageRequest, *, actor: str, idempotency_key: str | None = None
     ) -> AcceptedTurn:
-        """Send the new message with the old one's attachments; its turn begins with the undos. Raises like ``say``.
+        """Send the new message with the old one's attachments, and wait for the undos. Raises like ``say``.
 
         Args:
             message: The new message.
@@ -525,9 +527,20 @@ class PendingMessageEdit:
             edit = edit.model_copy(update={"newest": 0})
         message = message.model_copy(update={"attachments": self.attachments, "edit": edit})
         try:
-            return await self.chat.say(message, idempotency_key)
+            ticket = await self.chat.say(message, idempotency_key)
         except MessageNotEditable as error:
             raise MessageNotEditable(self.problem or str(error)) from error
+        if undoes:
+            await self._wait_for_undos(ticket)
+        return ticket
+
+    async def _wait_for_undos(self, ticket: AcceptedTurn) -> None:
+        """Wait until the edit's turn has begun. Until then, its conversation still shows the turns that it replaces."""
+        for pause in _BACKOFF.seconds(_UNDO_SECONDS):
+            request = await read_newest_request(self.chat.client, self.chat.session)
+            if request and request.turn >= ticket.turn:
+                return
+            await asyncio.sleep(pause)
 
 
 async def _stored_turn(chat: ChatClient, turn: int) -> StoredTurn:

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import cast
 
 from langchain_core.messages import AIMessage
 from temporalio import activity
@@ -147,11 +146,10 @@ class SessionActivities:
             return await add_settlement(self.store, late, text)
 
     @activity.defn(name=UNDO_FOR_EDIT)
-    async def undo_for_edit(self, request: TurnRequest) -> MessageEditRequest:
+    async def undo_for_edit(self, edit: MessageEditRequest, tenant: str) -> MessageEditRequest:
         """Undo the sagas of the turns that a message replaces, and return its edit with the effects that remain."""
         async with heartbeats(sparse=True):
-            edit = cast("MessageEditRequest", request.message.edit)
-            return await undo_for_edit(activity.client(), edit, request.message.sender.tenant)
+            return await undo_for_edit(activity.client(), edit, tenant)
 
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:

@@ -389,7 +389,7 @@ class ChatSession:
         if edit is None or not edit.undoes:
             await self._run_turn()
             return
-        undone = await _execute(UNDO_FOR_EDIT, self._request(), result_type=MessageEditRequest)
+        undone = await _execute(UNDO_FOR_EDIT, edit, self._start.tenant, result_type=MessageEditRequest)
         self._queue[0] = self._queue[0].model_copy(update={"edit": undone})
 
     async def _run_turn(self) -> None:
