@@ -225,6 +225,12 @@ COMMITTED = {
         graph(1, node(2, graph(3, node(4, call(5))), ask(6))), User(durability="exit", at_pause="release", choice=1)
     ),
     **{
+        f"a call of {tool} is parallel to a declined card": Case(
+            entrypoint(1, gather(2, task(3, call(4, "charge")), task(5, call(6, tool)))), ASYNC
+        )
+        for tool in ("mail", "notify")
+    },
+    **{
         f"an e-mail is parallel to a call that needs an approval, {number}": Case(
             entrypoint(1, gather(2, task(3, call(4, "mail")), task(5, call(6, "pay")))), ASYNC
         )
