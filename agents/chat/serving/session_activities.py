@@ -23,6 +23,7 @@ from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.session_state import (
     LateRollback,
+    MessageEditRequest,
     SessionInput,
     TurnRequest,
     TurnSummary,
@@ -31,11 +32,13 @@ from countermand.agents.chat.session_state import (
 from countermand.agents.chat.store import EXPIRED, ConversationStore
 from countermand.agents.chat.transcript import TurnTranscript, add_settlement
 from countermand.agents.chat.turn_io import TurnInput, TurnResult, without_answer
+from countermand.agents.chat.withdrawals import undo_for_edit
 from countermand.agents.chat.workflows.chat_session import (
     ADD_SETTLEMENT,
     ANSWER_MESSAGE,
     FOLLOW_SAGA,
     STORE_SESSION,
+    UNDO_FOR_EDIT,
     delete_run,
     reopen_session,
 )
@@ -141,6 +144,12 @@ class SessionActivities:
             request = NoticeRequest(report=late.report, principal=principal, thread_id=late.session, earlier=True)
             text = await self.graphs.write_notice(late.graph, request)
             return await add_settlement(self.store, late, text)
+
+    @activity.defn(name=UNDO_FOR_EDIT)
+    async def undo_for_edit(self, edit: MessageEditRequest, tenant: str) -> MessageEditRequest:
+        """Undo the sagas of the turns that a message replaces, and return its edit with the effects that remain."""
+        async with heartbeats(sparse=True):
+            return await undo_for_edit(activity.client(), edit, tenant)
 
     @activity.defn(name=STORE_SESSION)
     async def store_session(self, session: str, state: SessionInput | None) -> None:

@@ -45,6 +45,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
+from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -161,8 +162,7 @@ class StepCall:
         record = self._record
         try:
             if not self._is_read:
-                state = state_read_by(self._invocation, is_from_channels=self._task.passes_on_channels)
-                record.check_state(state | self._site.injected)
+                record.check_state(self._state_read() | self._site.injected)
             # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
             if not record.committed_in:
                 self._transaction.prepare(self._invocation.tool.definition)
@@ -185,6 +185,14 @@ class StepCall:
             if self._is_read or self._reply.repeated:
                 # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
                 record.superseded = True
+
+    def _state_read(self) -> dict[str, str]:
+        """The digests of the fields of the graph's state that the tool gets, without their defaults."""
+        initial = self._task.initial_state
+        if not self._task.is_tool_node:
+            # Say a node has set a field for the first call, and leaves its default now. That is a change.
+            initial = {name: initial[name] for name in initial.keys() - self._record.digests.state.keys()}
+        return state_read_by(self._invocation, initial)
 
     def _record_reply(self) -> None:
         """Record the saga's final reply in the table."""
@@ -342,6 +350,8 @@ class StepCall:
         """Return the saga's reply, or this process's own refusal, which the saga only logs."""
         try:
             await self._await_siblings()
+            if self._tool.effect is EffectKind.IRREVERSIBLE:
+                return await self._send_after_corrections(caller)
             return await self._send_when_admitted(caller)
         except PolicyRefused as refusal:
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
@@ -363,6 +373,25 @@ class StepCall:
                 # As in ``CallWaits``, the task has to pause even if its code swallows this.
                 self._task.pause = self._task.pause or tuple(pause.args[0])
                 raise
+
+    async def _send_after_corrections(self, caller: WaitingCaller) -> SagaReply:
+        """Send an irreversible call once parallel tasks have corrected their refusals. Raises ``PolicyRefused``."""
+        transaction = self._transaction
+        wait = partial(transaction.pivots.wait, self._record, caller, transaction.saga_options.lock_timeout)
+        is_new_pivot = not (self._record.done or self._tool.outbox)
+        if is_new_pivot and transaction.pivots.expects_correction(self._record) and not await wait():
+            raise PolicyRefused("pivot", "it can't be undone, and a parallel call is still refused")
+
+        # The saga refuses the call if one that overlaps with it fails. It can't know whether a correction will follow.
+        known_calls = 0
+        while True:
+            reply = await self._send_when_admitted(caller)
+            if PARALLEL_FAILED not in reply.error or not await wait():
+                return reply
+            if known_calls == len(transaction.calls.records):
+                # No call was made since the last try, so another would end in the same way.
+                return reply
+            known_calls = len(transaction.calls.records)
 
     async def _send_when_admitted(self, caller: WaitingCaller) -> SagaReply:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""
