@@ -4,19 +4,12 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass
 
-from temporalio.client import (
-    Client,
-    WorkflowFailureError,
-)
+from temporalio.client import Client, WorkflowFailureError
 
-from countermand.agents.chat.session_state import (
-    MessageEditRequest,
-)
+from countermand.agents.chat.session_state import MessageEditRequest
 from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
 from countermand.saga.history.described_tools import tools_for
-from countermand.saga.history.temporal_queries import (
-    if_found,
-)
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.masking import masked_json
