@@ -9,7 +9,7 @@ The hard case is an error that says "I did not reach the provider". It describes
 So a failed connection or HTTP 429 counts as a rejection only from a client that does not repeat a write, or that
 reports its retries. HTTP 503 never does: a proxy may send it after it has forwarded the request.
 
-Only types and typed fields take part in this, never the text of an error.
+Only types and typed fields take part in this, and no text that a provider or a tool has written.
 """
 
 import errno
@@ -31,6 +31,9 @@ _NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket
 
 _NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors for an address that can't be reached, as on a host without IPv6. Python has no class for them."""
+
+_NO_ADDRESS_CONNECTS = "Multiple exceptions: "
+"""How asyncio begins its bare ``OSError`` if none of a host's addresses takes a connection. It has no other sign."""
 
 # The classes of optional libraries, by their import paths.
 
@@ -170,6 +173,8 @@ def _is_connect_failure(error: BaseException) -> bool:
     """Whether this very error says that its request was never sent."""
     # urllib and urllib3 keep the failure in ``reason``, and requests passes urllib3's error as its first argument.
     argument = error.args[0] if error.args else None
+    if type(error) is OSError and str(argument).startswith(_NO_ADDRESS_CONNECTS):
+        return True
     candidates = (error, _field(error, "reason"), _field(argument, "reason"))
     return any(_is_instance(each, *_CONNECT_ERRORS, *_CONNECT_TIMEOUTS) for each in candidates)
 

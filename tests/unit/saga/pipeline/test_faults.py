@@ -1,5 +1,6 @@
 """The kind of fault behind the errors of real HTTP clients and SDKs."""
 
+import asyncio
 import errno
 import socket
 import urllib.request
@@ -7,6 +8,7 @@ from collections.abc import Callable, Generator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 import pytest
@@ -89,6 +91,18 @@ def test_throttling_is_a_rejection_unless_the_client_hides_its_retries(client: s
 
     assert classify(error) is (FaultKind.UNANSWERED if client == "stripe" else FaultKind.REJECTED)
     assert retry_after_of(error) == timedelta(seconds=1)
+
+
+async def test_a_host_whose_addresses_all_refuse_asyncio_got_no_request() -> None:
+    with socket.socket() as first, socket.socket() as second:
+        first.bind(("127.0.0.1", 0))
+        second.bind(("127.0.0.1", 0))
+        addresses = [(deaf.family, deaf.type, 0, "", deaf.getsockname()) for deaf in (first, second)]
+
+        with patch("socket.getaddrinfo", return_value=addresses), pytest.raises(OSError, match="Errno") as raised:
+            await asyncio.open_connection("shop.test", 80)
+
+    assert (classify(raised.value), was_never_sent(raised.value, None)) == (FaultKind.REJECTED, True)
 
 
 def test_a_connect_timeout_is_a_rejection() -> None:
