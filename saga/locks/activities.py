@@ -68,7 +68,8 @@ async def request_locks(request: LockRequest, now: datetime) -> LockResponse:
 
 async def _request_past_abandoned(client: Client, request: LockRequest, now: datetime) -> LockResponse:
     while True:
-        response, blockers = await _change_table(client, partial(LockTable.request, request=request, now=now))
+        response, blockers, woken = await _change_table(client, partial(LockTable.request, request=request, now=now))
+        await _wake(client, woken)
         # One request may block several locks.
         by_request = {blocker.request: blocker for blocker in blockers}
         abandoned = [blocker for blocker in by_request.values() if await _is_abandoned(client, blocker, now)]

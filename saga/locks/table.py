@@ -5,16 +5,18 @@ Each lock has a queue of rows, in order of arrival. A request is granted when it
     saga A asks for x          granted
     saga B asks for x and y    waits for A
     saga C asks for y          waits for B, although y is free; otherwise B might never get both
-    saga A asks for y          granted: it goes ahead of B and C, which have to wait for A anyway
+    saga A asks for y          granted: behind B, which waits for A, it would wait for itself
 
-The steps of one saga share its position in a queue, so a saga never waits for itself. No row ever gets ahead of a
-holder's. So a grant lasts until its rows are deleted, and only a new request can cause a deadlock.
+The steps of one saga share its position in a queue. If a new request closes a cycle of waits, the sagas involved are
+reordered so that each comes after the holders of the locks that it wants. Only if no such order exists is it a
+deadlock. No row ever gets ahead of a holder's, so a grant lasts until its rows are deleted.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from graphlib import CycleError
 from itertools import chain
 from typing import NamedTuple
 
@@ -60,11 +62,20 @@ class QueueEntry(NamedTuple):
         return self.waits_until is None
 
 
+class LockDecision(NamedTuple):
+    """The state of a request, the first entries of other sagas in its queues, and the requests that it has moved up."""
+
+    response: LockResponse
+    blockers: Sequence[QueueEntry]
+    woken: Sequence[LockWaiter]
+
+
 # Each request or release runs these, and building a statement takes longer than running it.
 _IS_IN_QUEUES = LockRow.lock.in_(bindparam("locks", expanding=True))
-_QUEUES = (
-    select(*LockRow.__table__.c[QueueEntry._fields]).where(_IS_IN_QUEUES).order_by(LockRow.position, LockRow.requested)
-)
+_ENTRIES = select(*LockRow.__table__.c[QueueEntry._fields])
+_QUEUES = _ENTRIES.where(_IS_IN_QUEUES).order_by(LockRow.position, LockRow.requested)
+_MOVE = update(LockRow).where(LockRow.owner == bindparam("moved")).values(position=bindparam("to"))
+_UNMARK_OVERTAKEN = update(LockRow).where(_IS_IN_QUEUES, exists().where(_IS_BEHIND_OTHER)).values(first_since=0)
 _MARK_FIRST = (
     update(LockRow)
     .where(_IS_IN_QUEUES, LockRow.first_since == 0, ~exists().where(_IS_BEHIND_OTHER))
@@ -83,20 +94,30 @@ class LockTable:
     connection: Connection
     namespace: str
 
-    def request(self, request: LockRequest, now: datetime) -> tuple[LockResponse, Sequence[QueueEntry]]:
-        """Queue a request unless it would deadlock. Returns its state, and the first entries of other sagas."""
+    def request(self, request: LockRequest, now: datetime) -> LockDecision:
+        """Queue a request unless it would deadlock."""
         names = {self.digest_of(name): name for name in chain(*request.steps.values())}
         queues = self._queues(names)
-        added = self._join(queues, request, now)
-        blockers = [queue[0] for queue in queues.values() if queue[0].owner != request.owner]
+        is_new = self._join(queues, request, now)
+        woken: list[LockWaiter] = []
+        is_deadlock = False
+        may_close_cycle = is_new and bool(_blockers_in(queues, request))
+        if may_close_cycle and request.owner in (waiters := self._waiting_for(request.owner)):
+            try:
+                woken = [waiter for waiter in self._reorder(waiters, now) if waiter.request != request.id]
+            except CycleError:
+                is_deadlock = True
+            queues = self._queues(names)
+
+        blockers = _blockers_in(queues, request)
         if not blockers:
-            self._store(request, added, waits_until=None)
+            self._set_deadline(request, None)
             hidden_until = self._hidden_until(names)
-            return LockResponse(state="granted", hidden_until=hidden_until, left=(hidden_until or now) - now), ()
+            grant = LockResponse(state="granted", hidden_until=hidden_until, left=(hidden_until or now) - now)
+            return LockDecision(grant, (), woken)
 
         deadline = _deadline_of(request, blockers)
-        self._store(request, added, waits_until=microseconds(deadline))
-        is_deadlock = bool(added) and request.owner in self._waiting_for(request.owner)
+        self._set_deadline(request, microseconds(deadline))
         if is_deadlock:
             self._delete(LockRow.request == request.id, now)
         shown = max(blockers, key=lambda blocker: blocker.granted)
@@ -108,7 +129,7 @@ class LockTable:
             ahead=[entry.owner for entry in queues[shown.lock]].index(request.owner),
             left=deadline - now,
         )
-        return response, blockers
+        return LockDecision(response, blockers, woken)
 
     def restore(self, request: LockRequest) -> None:
         """Add a request that was granted after the database's backup was taken.
@@ -116,7 +137,8 @@ class LockTable:
         The backup's holder may be ahead of it. The next request drops that one, and then waits for this one.
         """
         queues = self._queues([*map(self.digest_of, chain(*request.steps.values()))])
-        self._store(request, self._join(queues, request, request.at), waits_until=None)
+        self._join(queues, request, request.at)
+        self._set_deadline(request, None)
 
     def release(self, release: LockRelease) -> list[LockWaiter]:
         """Delete the rows that a release names, and return the requests that are next."""
@@ -145,43 +167,46 @@ class LockTable:
             queues[row.lock].append(QueueEntry(*row))
         return queues
 
-    def _join(
-        self, queues: defaultdict[str, list[QueueEntry]], request: LockRequest, now: datetime
-    ) -> list[QueueEntry]:
-        """Add the entries that a request lacks to its queues, and return them. They are not stored yet."""
-        waiters = self._waiting_for(request.owner)
+    def _join(self, queues: defaultdict[str, list[QueueEntry]], request: LockRequest, now: datetime) -> bool:
+        """Add the entries that a request lacks to its queues, and return whether there were any."""
         added: list[QueueEntry] = []
         for step, names in request.steps.items():
             for lock in map(self.digest_of, names):
                 queue = queues[lock]
                 if not any((entry.request, entry.step) == (request.id, step) for entry in queue):
-                    ahead = _not_overtaken(queue, waiters)
-                    added.append(_new_entry(request, step, lock, ahead, now))
-                    if len(ahead) < len(queue):
-                        self._make_room_for(added[-1])
-                    queue.insert(len(ahead), added[-1])
-        return added
-
-    def _make_room_for(self, new: QueueEntry) -> None:
-        """Move back the rows that a new entry overtakes. Their sagas get another signal when they are first again."""
-        is_overtaken = (LockRow.lock == new.lock) & (LockRow.position >= new.position) & (LockRow.owner != new.owner)
-        self.connection.execute(
-            update(LockRow).where(is_overtaken).values(position=LockRow.position + 1, first_since=0)
-        )
-
-    def _store(self, request: LockRequest, added: Sequence[QueueEntry], *, waits_until: int | None) -> None:
+                    added.append(_new_entry(request, step, lock, queue, now))
+                    queue.append(added[-1])
         if added:
             self.connection.execute(insert(LockRow), [entry._asdict() for entry in added])
+        return bool(added)
+
+    def _reorder(self, waiters: set[str], now: datetime) -> list[LockWaiter]:
+        """Give the sagas that wait for one saga the same order in all queues. Raises ``CycleError`` in a deadlock.
+
+        Whoever is behind one of them is one of them, so no other saga is overtaken.
+        """
+        entries = [QueueEntry(*row) for row in self.connection.execute(_ENTRIES.where(LockRow.owner.in_(waiters)))]
+        order = enumerate(_holders_first(entries), start=1 + max(entry.position for entry in entries))
+        self.connection.execute(_MOVE, [{"moved": owner, "to": position} for position, owner in order])
+        locks = [*{entry.lock for entry in entries}]
+        self.connection.execute(_UNMARK_OVERTAKEN, {"locks": locks})
+        return self._mark_first(locks, now)
+
+    def _set_deadline(self, request: LockRequest, waits_until: int | None) -> None:
+        """Record until when a request waits; None grants it."""
         self.connection.execute(update(LockRow).filter_by(request=request.id).values(waits_until=waits_until))
 
     def _delete(self, which: ColumnElement[bool], now: datetime) -> list[LockWaiter]:
         """Delete some rows, and return the requests that have thereby become first in a queue."""
         freed = self.connection.scalars(delete(LockRow).where(which).returning(LockRow.lock)).all()
-        rows = self.connection.execute(_MARK_FIRST, {"locks": freed, "now": microseconds(now)})
+        return self._mark_first(freed, now)
+
+    def _mark_first(self, locks: Sequence[str], now: datetime) -> list[LockWaiter]:
+        rows = self.connection.execute(_MARK_FIRST, {"locks": locks, "now": microseconds(now)})
         return sorted({LockWaiter(*row) for row in rows})
 
     def _waiting_for(self, owner: str) -> set[str]:
-        """The sagas that wait for a saga, directly or through others. In a deadlock, it is one of them."""
+        """The sagas that wait for a saga, directly or through others. In a cycle of waits, it is one of them."""
         return set(self.connection.scalars(_ALL_WAITERS, {"owner": owner}))
 
     def _hide(self, lock: str, until: datetime, now: datetime) -> None:
@@ -193,14 +218,30 @@ class LockTable:
         return EPOCH + until * _MICROSECOND if until else None
 
 
-def _not_overtaken(queue: Sequence[QueueEntry], waiters: set[str]) -> list[QueueEntry]:
-    """The entries that stay ahead of a new one, which overtakes the ``waiters`` for its saga but never a holder."""
-    holders = {entry.owner for entry in queue if entry.granted}
-    overtaken = waiters - holders
-    ahead = [*queue]
-    while ahead and ahead[-1].owner in overtaken:
-        ahead.pop()
-    return ahead
+def _blockers_in(queues: Mapping[str, Sequence[QueueEntry]], request: LockRequest) -> list[QueueEntry]:
+    return [queue[0] for queue in queues.values() if queue[0].owner != request.owner]
+
+
+def _holders_first(entries: Sequence[QueueEntry]) -> list[str]:
+    """Order sagas by their longest wait, but each after the holders that it waits for. Raises ``CycleError``."""
+    holders = {entry.lock: entry.owner for entry in entries if entry.granted}
+    waits_for = defaultdict[str, list[str]](list)
+    for entry in sorted(entries, key=lambda entry: (entry.granted, entry.requested, entry.position)):
+        waits_for[entry.owner] += {holders.get(entry.lock, entry.owner)} - {entry.owner}
+
+    # A dict, because it keeps the order.
+    placed: dict[str, None] = {}
+
+    def place(owners: Iterable[str], behind: frozenset[str]) -> None:
+        for owner in owners:
+            if owner in behind:
+                raise CycleError
+            if owner not in placed:
+                place(waits_for[owner], behind | {owner})
+                placed[owner] = None
+
+    place(waits_for, frozenset())
+    return [*placed]
 
 
 def _new_entry(request: LockRequest, step: str, lock: str, queue: Sequence[QueueEntry], now: datetime) -> QueueEntry:

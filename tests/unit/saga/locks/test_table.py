@@ -53,9 +53,18 @@ def test_the_wait_in_its_own_process_counts_towards_the_timeout_of_a_request(tab
     ask(table, "1", "a")
     late = request_of("2", "a", NOW + TIMEOUT).model_copy(update={"waited": TIMEOUT})
 
-    response, _ = table.request(late, late.at)
+    response = table.request(late, late.at).response
 
     assert (response.state, response.left) == ("waiting", timedelta())
+
+
+def waits_for_itself(states: dict[tuple[str, str], str]) -> bool:
+    """Whether some sagas each want a lock that another of them holds."""
+    holders = {name: owner for (owner, names), state in states.items() if state == "granted" for name in names}
+    waits = {(owner, holders[name]) for owner, names in states for name in names if holders.get(name, owner) != owner}
+    for _ in states:
+        waits = {(waiter, holder) for waiter, holder in waits if holder in dict(waits)}
+    return bool(waits)
 
 
 @given(
@@ -65,12 +74,22 @@ def test_no_lock_has_two_owners_and_every_saga_ends(table: LockTable, steps: lis
     """A step that occurs again is released. Only a saga that gets a signal repeats its requests."""
     states: dict[tuple[str, str], str] = {}
 
+    def send(step: tuple[str, str]) -> None:
+        response, _, woken = table.request(request_of(*step), NOW)
+        if response.state == "deadlocked":
+            assert waits_for_itself({**states, step: "waiting"})
+            return
+        states[step] = response.state
+        wake([waiter.workflow for waiter in woken])
+
+    def wake(woken: list[str]) -> None:
+        states.update({other: ask(table, *other) for other in states if other[0] in woken})
+
     def toggle(step: tuple[str, str]) -> None:
         if states.pop(step, None):
-            woken = release(table, ":".join(step))
-            states.update({other: ask(table, *other) for other in states if other[0] in woken})
-        elif (state := ask(table, *step)) != "deadlocked":
-            states[step] = state
+            wake(release(table, ":".join(step)))
+        else:
+            send(step)
         holds = [step for step, state in states.items() if state == "granted"]
         for (owner, names), (other_owner, other_names) in combinations(holds, 2):
             assert owner == other_owner or set(names).isdisjoint(other_names)
@@ -110,6 +129,18 @@ def test_no_saga_overtakes_a_holder_that_waits_for_it(table: LockTable) -> None:
     assert states == ["granted", "granted", "waiting", "deadlocked"]
 
 
+def test_a_wait_for_a_free_lock_is_no_deadlock(table: LockTable) -> None:
+    for request in [("1", "a"), ("2", "ab"), ("3", "c"), ("3", "b")]:
+        ask(table, *request)
+
+    response, _, woken = table.request(request_of("1", "c"), NOW)
+
+    assert (response.state, [waiter.workflow for waiter in woken]) == ("waiting", ["3"])
+    assert ask(table, "3", "b") == "granted"
+    assert release(table, "3:b", "3:c") == ["1", "2"]
+    assert [ask(table, "2", "ab"), ask(table, "1", "c")] == ["waiting", "granted"]
+
+
 def test_only_a_new_holder_of_its_lock_extends_a_wait(table: LockTable) -> None:
     for owner in "123":
         ask(table, owner, "a")
@@ -135,7 +166,7 @@ def test_a_waiter_that_was_granted_meanwhile_is_not_dropped(table: LockTable) ->
     ask(table, "1", "a")
     ask(table, "2", "a")
     release(table, "1:a")
-    _, (seen_as_waiter,) = table.request(request_of("3", "a"), NOW)
+    _, (seen_as_waiter,), _ = table.request(request_of("3", "a"), NOW)
     ask(table, "2", "a")
 
     table.drop(seen_as_waiter, NOW)
@@ -145,7 +176,7 @@ def test_a_waiter_that_was_granted_meanwhile_is_not_dropped(table: LockTable) ->
 
 def test_the_effect_of_a_holder_that_never_released_may_be_hidden(table: LockTable) -> None:
     table.request(request_of("1", "a"), NOW)
-    _, (holder,) = table.request(request_of("2", "a"), NOW)
+    _, (holder,), _ = table.request(request_of("2", "a"), NOW)
 
     table.drop(holder, NOW)
 
