@@ -22,7 +22,7 @@ from pydantic_core import to_json
 from countermand.saga.model.types import JsonObject
 
 EXACT_VALUE = "$python"
-"""The field of an untyped result that keeps the Python types which its JSON loses. Models don't read it."""
+"""The field of a result that says how to restore what its JSON loses. Models don't read it."""
 
 UNRECORDED: JsonObject = {EXACT_VALUE: None}
 """A placeholder for the result of a call that returned, if that result can't be stored in a payload."""
@@ -146,10 +146,7 @@ def check_result(result: BaseModel, stored: JsonObject) -> None:
     # nothing if the model leaves fields out of its JSON.
     excludes_fields = any(field.exclude for field in model.model_fields.values())
     if excludes_fields or loaded.model_dump(mode="json", by_alias=False) != stored:
-        raise ValueError(
-            f"{model.__name__} changes when it is saved as JSON and loaded again: check its validators, serializers "
-            "and excluded fields"
-        )
+        raise ValueError(f"{model.__name__} changes when it is saved as JSON and loaded again")
 
 
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:
