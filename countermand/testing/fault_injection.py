@@ -37,6 +37,7 @@ from countermand.saga.model.activity_inputs import (
     undo_activity_name,
 )
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.serialization import load_recorded
 from countermand.saga.model.tool_options import EffectStatus
@@ -287,7 +288,7 @@ class FaultInjector(ToolInterceptor):
             # The report has the gap already, and a failure here only leaves its effect in place.
             with suppress(Exception):
                 args = load_recorded(tool.args, write.args)
-                result = load_recorded(tool.result, write.result)
+                result = load_result(tool.result, write.result, load_recorded)
                 await self._run_on_worker(write, tool.undo(write.undo_call, args, result))
 
     @override

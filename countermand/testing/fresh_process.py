@@ -25,6 +25,7 @@ from temporalio.testing import ActivityEnvironment
 from countermand.application.loading import load_application
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.masking import masked
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.serialization import load_recorded
@@ -179,7 +180,7 @@ class _LoadedApplication:
         if tool is None or tool.undo is None:
             raise ToolRefused(f"there is no tool {request.tool}: pass it to Countermand()")
         captured_contexts.set(CapturedContexts({}, activities.listed))
-        result = None if request.result is None else load_recorded(tool.result, request.result)
+        result = None if request.result is None else load_result(tool.result, request.result, load_recorded)
         return await tool.undo(request.call, load_recorded(tool.args, request.args), result)
 
 

@@ -14,6 +14,7 @@ from countermand.saga.model.activity_inputs import CallFailure
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PerhapsPartlyDone, PresumedRefusal, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.lossy_results import load_result, record_by_field
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.serialization import (
@@ -40,12 +41,7 @@ class UnserializableResult(ValueError):
 def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     """Convert a result to well-formed JSON within the size limits. Raises ``UnserializableResult``."""
     try:
-        if type(result) is not tool.result:
-            # When the payload is read back, a subclass's further fields would look like fields that the tool has lost.
-            result = load(tool.result, result.model_dump(mode="json", by_alias=False))
-        fields = result.model_dump(mode="json", by_alias=False)
-        payload = JSON_OBJECT.validate_python(well_formed_texts(fields))
-        check_result(result, payload)
+        payload = _as_json(tool, result)
     except ValueError as error:
         raise UnserializableResult(f"its result can't be kept: {as_one_line(error)}") from error
 
@@ -56,6 +52,23 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     )
     if why := over_limit("result", json_bytes(payload), limit, note):
         raise UnserializableResult(why)
+    return payload
+
+
+def _as_json(tool: ToolSpec, result: BaseModel) -> JsonObject:
+    """A result as its model writes it; or field by field, if the model does not read the same values from that."""
+    try:
+        # When the payload is read back, a subclass's further fields would look like fields that the tool has lost.
+        declared = result
+        if type(result) is not tool.result:
+            declared = load(tool.result, result.model_dump(mode="json", by_alias=False))
+        payload = JSON_OBJECT.validate_python(well_formed_texts(declared.model_dump(mode="json", by_alias=False)))
+        check_result(declared, payload)
+    except ValueError:
+        if not tool.result.model_fields:
+            # An untyped result has chosen its form already.
+            raise
+        return record_by_field(tool.result, result)
     return payload
 
 
@@ -119,8 +132,7 @@ def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unseri
 def recorded_result(tool: ToolSpec, result: JsonObject) -> BaseModel | None:
     """A step's result; None if it was not recorded, or can't be read and the undo finds the effect by its key.
 
-    A result may be unreadable because pydantic writes NaN and Infinity as null, or because another version of the tool
-    has returned other fields.
+    A result may be unreadable because another version of the tool has returned other fields.
 
     Raises:
         ToolRefused: The result can't be read, and the undo needs it.
@@ -128,7 +140,7 @@ def recorded_result(tool: ToolSpec, result: JsonObject) -> BaseModel | None:
     if result == UNRECORDED:
         return None
     try:
-        return load_recorded(tool.result, result)
+        return load_result(tool.result, result, load_recorded)
     except ValueError as error:
         if not tool.undoes_by_key:
             raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error

@@ -37,6 +37,7 @@ from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT,
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.reports import (
     CauseKind,
@@ -46,7 +47,6 @@ from countermand.saga.model.reports import (
     RollbackCause,
     StepReport,
 )
-from countermand.saga.model.serialization import load
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, PayloadRef, ProbeBaseline, StepContext
@@ -509,7 +509,7 @@ class SagaStep:
         """The result of a step that is done, or ``Queued`` while it waits in the outbox."""
         if self.forward.outcome is None:
             return Queued()
-        return load(self.tool.result, self.forward.result)
+        return load_result(self.tool.result, self.forward.result)
 
     def report(self) -> StepReport:
         """The step as a saga's report shows it."""

@@ -22,6 +22,7 @@ from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import ToolError, ToolMissing
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import AUDIT, BATCH_TYPE, HELD, NOTIFY, SETTLE_TYPE
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.serialization import UNRECORDED, load_recorded
 from countermand.saga.model.toolset import Toolset, tools_of
@@ -358,7 +359,7 @@ def _why_not_undoable(step: RecordedStep, tools: Toolset) -> str:
     if not undo_reads_result:
         return ""
     try:
-        result = load_recorded(tool.result, step.result)
+        result = load_result(tool.result, step.result, load_recorded)
         if tool.restore is not None:
             # This converts the result to the type that the tool's function returns, and raises if it does not fit.
             tool.restore(result)

@@ -28,9 +28,9 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.ids import SAGA_RUN, execution_of
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import UNFINISHED, SagaReport, SagaState
-from countermand.saga.model.serialization import load
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject
@@ -73,7 +73,7 @@ class CommittedCalls:
             if step.outcome is CallOutcome.REFUSED:
                 raise ToolRefused(f"{tool.name}: {step.message}")
             if step.outcome is CallOutcome.DONE and step.in_effect:
-                return Queued() if tool.outbox else load(tool.result, step.result)
+                return Queued() if tool.outbox else load_result(tool.result, step.result)
         raise _not_repeated(f"has committed, and has no result for this call of {tool.name}")
 
     def report(self) -> SagaReport:

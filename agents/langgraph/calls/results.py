@@ -21,9 +21,9 @@ from countermand.agents.langgraph.table.rows import RefusalForm
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.lock_names import ALREADY_DONE
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.serialization import load
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import JsonObject
 from countermand.saga.workflows.messages import SagaReply
@@ -47,7 +47,7 @@ def restored(invocation: ToolInvocation, recorded: JsonObject, *, by_model: bool
         # The record is the JSON of the result's pydantic model, which is all that a language model needs.
         return recorded
 
-    result = definition.results.restore(load(definition.tool.result, recorded))
+    result = definition.results.restore(load_result(definition.tool.result, recorded))
     message = message_in(result)
     if message and call_id:
         # A model that was asked again has given the call another id.

@@ -73,4 +73,5 @@ async def test_no_undo_receives_another_amount_than_its_call_returned(saga_env: 
 
     report = await saga_env.run_plan(PlannedStep(tool="send_with_fee", args={"payout": {"from": "a1"}}), refused)
 
-    assert (RECEIVED[report.id], report.state) == ([], "needs_attention")
+    _, result = RECEIVED[report.id]
+    assert (hasattr(result, "source"), hasattr(result, "fee"), report.state) == (True, False, "compensated")
