@@ -191,6 +191,7 @@ class StepContext(StoredModel):
         undeclared: The tools that have run outside its saga; for internal use.
         reservation: The number of the step that counts its price against a daily limit; for internal use.
         locks: The step's locks.
+        holds_back: The steps whose undos wait while this update may still land; for internal use.
         reference: The provider's id for the call, if it was ``Pending``.
         undo_reference: The provider's id for the undo, while that is ``Pending``.
         context: What another process knows of the call's context variables and ``configurable``; for internal use.
@@ -224,6 +225,7 @@ class StepContext(StoredModel):
     undeclared: tuple[str, ...] = Field(default=(), exclude_if=lambda undeclared: not undeclared)
     reservation: int | None = Field(default=None, exclude_if=lambda reservation: reservation is None)
     locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks)
+    holds_back: tuple[int, ...] = Field(default=(), exclude_if=lambda steps: not steps)
     reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     undo_reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     context: RecordedContext = Field(default=(), exclude_if=lambda context: not context)
