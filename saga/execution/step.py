@@ -392,6 +392,10 @@ class SagaStep:
         """Name the call's reservation in the activity's input, so that every workflow that undoes it knows that."""
         self.call = self.call.model_copy(update={"reservation": reservation.no})
 
+    def hold_back(self, steps: tuple[int, ...]) -> None:
+        """Name the steps that wait for this update's watch, so that every workflow that undoes them knows that."""
+        self.call = self.call.model_copy(update={"holds_back": steps})
+
     def record_approval(self, answer: str) -> None:
         """Add an approval to the activity's input, from which a recovery rebuilds the audit entries."""
         self.call = self.call.model_copy(update={"rule": f"{self.call.rule}.{answer}"})

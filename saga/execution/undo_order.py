@@ -2,8 +2,11 @@
 
 from collections.abc import Sequence
 
+from pydantic import JsonValue
+
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.reports import CompensationStatus, Residual, SagaState
+from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.types import CallOutcome
 
 
@@ -73,13 +76,34 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
             continue
         may_change = other.awaits_recheck or other.is_being_rechecked
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
-        may_share_object = step.tool.is_restorable and other.tool.is_restorable and shares_a_lock
+        updates_same_object = step.tool.is_restorable and other.tool.is_restorable and shares_a_lock
+        may_share_object = updates_same_object or step.no in other.call.holds_back
         shares_quantity = other.tool.probe_by == "quantity" and shares_a_lock
         # Only the amount shows whether that step has landed, so even an independent undo must leave it alone.
         is_undecided = other.forward.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt
         if (may_share_object and may_change) or (shares_quantity and (may_change or is_undecided)):
             return other
     return None
+
+
+def possible_creators_of(update: SagaStep, steps: Sequence[SagaStep]) -> tuple[int, ...]:
+    """The earlier steps that may have created the object of an update, because they have its lock or its id.
+
+    Once their undo has deleted that object, no recheck could tell that from a late request which has renamed it. A
+    wrong guess here only delays an undo.
+    """
+    locks = update.call.locks
+    ids = {value for value in _ids_in(update.args) if any(value in lock for lock in locks)}
+
+    def names_object(step: SagaStep) -> bool:
+        return not {*ids, *locks}.isdisjoint({*_ids_in([step.args, step.forward.result]), *step.call.locks})
+
+    earlier = [step for step in steps if step.no < update.no and step.tool.undo and not step.tool.independent_undo]
+    return tuple(step.no for step in earlier if names_object(step))
+
+
+def _ids_in(value: JsonValue) -> set[str]:
+    return {str(leaf) for _, leaf in leaves_in(value) if type(leaf) in {str, int}} - {""}
 
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:

@@ -5,7 +5,7 @@ from operator import attrgetter
 
 import pytest
 
-from tests.protocol import recovery, waits
+from tests.protocol import recovery, updates, waits
 from tests.protocol.attempts import PROVIDERS, Mistake, Provider, violations
 from tests.protocol.rules import Rule
 from tests.protocol.search import Bounds
@@ -49,3 +49,8 @@ def test_each_mistake_of_forward_recovery_is_found(mistake: recovery.Mistake) ->
 @pytest.mark.parametrize("mistake", [None, *waits.Mistake], ids=str)
 def test_waits_and_the_outbox_are_safe_without_a_mistake(mistake: waits.Mistake | None) -> None:
     assert any(waits.violations(provider, mistake) for provider in waits.PROVIDERS) == (mistake is not None)
+
+
+@pytest.mark.parametrize("mistake", [None, *updates.Mistake], ids=str)
+def test_a_new_object_outlasts_the_watch_of_its_update(mistake: updates.Mistake | None) -> None:
+    assert bool(updates.violations(mistake)) == (mistake is not None)

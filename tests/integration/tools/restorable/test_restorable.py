@@ -487,27 +487,35 @@ def test_a_new_object_that_its_undo_misses_is_not_reported_as_verified(sagas: Co
     assert (report.steps[0].verified, [*tracker.issues]) == (False, [1, 3])
 
 
-def test_a_lost_update_is_in_doubt_once_its_new_object_is_deleted(sagas: Countermand, tracker: Tracker) -> None:
-    """The deletion does not wait for the recheck, which can't tell it from a late request that renames the object."""
+@pytest.mark.parametrize(
+    ("lands", "state", "issues"), [(False, "compensated", [1, 2]), (True, "needs_attention", [1, 2, 4])]
+)
+def test_a_new_object_is_deleted_once_its_lost_update_can_no_longer_land(
+    sagas: Countermand, tracker: Tracker, state: str, issues: list[int], *, lands: bool
+) -> None:
+    reads = count(1)
+
+    def read(call: Call) -> Issue | None:
+        if lands and call.step.may_be_redone and next(reads) == 1:
+            # The request arrives during the watch, and moves the issue.
+            tracker.issues[4] = tracker.issues.pop(3)
+        return only(tracker.get(call.args["number"]), "title")
 
     @restorable(
-        read=lambda _: only(tracker.get(3), "title"),
-        write=lambda call: tracker.update(3, call.value),
-        sets=lambda call: call.args,
-        locks=uuid.uuid4().hex,
+        read=read,
+        write=lambda call: tracker.update(call.args["number"], call.value),
+        sets=lambda call: {"title": call.args["title"]},
+        locks=uuid.uuid4().hex + ":{args.number}",
         lands_within=timedelta(seconds=1),
         visible_within=timedelta(seconds=1),
         max_attempts=1,
     )
-    def retitle(title: str) -> None:
-        raise TimeoutError(title)
+    def retitle(number: int, title: str) -> None:
+        raise TimeoutError(number, title)
 
-    report = rolled_back(sagas, lambda: tracker.creating()("ours"), lambda: retitle("lost"))
+    report = rolled_back(sagas, lambda: tracker.creating()("ours"), lambda: retitle(3, "lost"))
 
-    assert ([(left.step_no, left.status) for left in report.residuals], [*tracker.issues]) == (
-        [(2, "in_doubt")],
-        [1, 2],
-    )
+    assert (report.state, [*tracker.issues]) == (state, issues)
 
 
 def test_a_new_object_with_a_persons_comment_is_not_deleted(sagas: Countermand, tracker: Tracker) -> None:
