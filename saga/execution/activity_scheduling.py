@@ -463,9 +463,11 @@ async def call_undoable(step: SagaStep, *, is_single_attempt: bool) -> None:
 
 def _undo_limits(step: SagaStep, *, is_single_attempt: bool) -> dict[str, Any]:
     """The timeouts and retries of an undo's activity."""
+    # A daily limit is released after all refunds, and a database that hangs must not keep their caller.
+    first_attempt = timedelta() if step.is_reservation else step.tool.undo_timeout
     return {
         "start_to_close_timeout": step.tool.undo_timeout + step.tool.rate_wait,
-        "schedule_to_close_timeout": None if is_single_attempt else step.tool.undo_timeout + _CALLER_WAITS,
+        "schedule_to_close_timeout": None if is_single_attempt else first_attempt + _CALLER_WAITS,
         "heartbeat_timeout": HEARTBEAT_TIMEOUT,
         "retry_policy": _retries(1 if is_single_attempt else UNDO_ATTEMPTS, first_pause=_UNDO_BACKOFF.after_retries(0)),
         "cancellation_type": _WAIT,

@@ -16,7 +16,18 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.client import Client
 
-from countermand import Countermand, CountermandError, Limit, Limits, Money, Policy, Toolset, compensable
+from countermand import (
+    Countermand,
+    CountermandError,
+    Limit,
+    Limits,
+    Money,
+    Policy,
+    SagaRolledBack,
+    Toolset,
+    compensable,
+)
+from countermand.operations import settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.lock_names import FIND_ACTION
 from countermand.saga.recovery.namespace import register_search_attributes
@@ -184,6 +195,22 @@ async def test_only_calls_that_need_a_row_wait_for_the_database(settings: Settin
 
         await until(is_released)
     assert sorted(effects) == ["a", "b", "hello", "ink", "order"]
+
+
+async def test_a_caller_does_not_outwait_the_release_of_its_daily_limit(settings: Settings) -> None:
+    async with application(settings) as shop:
+        with closing(sqlite3.connect(settings.state_folder / "audit.db")) as other:
+            with pytest.raises(SagaRolledBack) as raised:  # noqa: PT012
+                # SQLite makes the release wait for 30 seconds.
+                async with asyncio.timeout(25), shop.transaction(policy=TWO_A_DAY):
+                    await buy.ainvoke({"what": "paper"})
+                    other.execute("BEGIN IMMEDIATE")
+                    raise LookupError("a later step fails")
+            assert effects == []
+
+        await settled(await shop.client(), raised.value.report)
+        await run(shop, "buy:ink", "buy:pens")
+    assert effects == ["ink", "pens"]
 
 
 async def test_a_backup_that_lacks_only_a_lock_is_noticed(settings: Settings, tmp_path: Path) -> None:
