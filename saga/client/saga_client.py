@@ -323,8 +323,11 @@ class SagaClient:
         except WorkflowFailureError:
             return ResumeState(ended=await self._terminated())
 
-    async def finish_calls(self) -> None:
-        """Wait for the replies to all calls. A tool whose code has begun runs to its end; the others are not run."""
+    async def finish_calls(self, *, briefly: bool = False) -> None:
+        """Wait for the replies to all calls. A tool whose code has begun runs to its end; the others are not run.
+
+        With ``briefly``, a saga that has accepted a call is left to wait for slow ones itself.
+        """
         calls = self._calls.copy()
         for receiver in calls:
             receiver.close()
@@ -333,6 +336,8 @@ class SagaClient:
             # The saga may be waiting for a fault to pass, to make an attempt that nobody needs any more.
             with suppress(CountermandError, WorkflowFailureError):
                 await self._request(lambda workflow: workflow.stop_recoveries())
+            if briefly and self._workflow is not None and self._workflow.has_started:
+                return
             await _is_done_within(replies, _CHECK_EVERY)
 
     async def end(
@@ -354,10 +359,14 @@ class SagaClient:
         ended = None
         try:
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
-            await self.finish_calls()
+            # But a rollback must not wait for a call that itself waits for a lock or for the database.
             request = _end_request(cause, answer or {})
-            request = request.model_copy(update={"decisions": decisions, "replacements": replacements})
+            await self.finish_calls(briefly=not request.commit)
+            request = request.model_copy(
+                update={"decisions": decisions, "replacements": replacements, "after_calls": bool(self._calls)}
+            )
             ended = await self._request(lambda workflow: if_found(workflow.end(request)))
+            await self.finish_calls()
         except WorkflowFailureError:
             ended = await self._terminated()
         finally:

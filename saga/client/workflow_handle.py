@@ -79,7 +79,7 @@ class SagaWorkflowHandle:
         self._task_queue = task_queue
         # A client has a number only if its saga has started it, as the saga of a served turn starts each run of its
         # graph. That saga is running already.
-        self._started = bool(start.client)
+        self.has_started = bool(start.client)
         self._admit = admit
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
@@ -94,7 +94,7 @@ class SagaWorkflowHandle:
             search_attributes=initial_state(self.id, self.start.options, self.start.principal),
             memo=memo,
         )
-        self._started = True
+        self.has_started = True
 
     async def call(self, request: CallRequest) -> SagaReply:
         """Run a call as a step. If the caller is cancelled, the saga stops the call and undoes it."""
@@ -153,12 +153,12 @@ class SagaWorkflowHandle:
         """Send an update once, and wait for its reply. Only its acceptance needs a permit from ``admit``."""
         async with self._admit():
             accepted = await self._start_update(request)
-        self._started = True
+        self.has_started = True
         return await accepted.result()
 
     async def _start_update(self, request: CallRequest) -> WorkflowUpdateHandle[SagaReply]:
         """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""
-        if not self._started:
+        if not self.has_started:
             start = WithStartWorkflowOperation(
                 ApplicationSaga.run,
                 self.start,
@@ -189,7 +189,7 @@ class SagaWorkflowHandle:
     async def _reply(self, request: CallRequest) -> SagaReply:
         """Return the saga's reply to an update. If the saga has closed, the reply says how it has ended."""
         reply = await if_found(self._send(request))
-        self._started = True
+        self.has_started = True
         if reply is None:
             return SagaReply(error=HAS_ENDED, ended=await self.handle.result())
         return reply

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from weakref import WeakSet
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionStatus
@@ -47,14 +48,22 @@ from countermand.saga.records.timestamps import EPOCH, microseconds
 _LOCAL_TIMEOUT_SECONDS = 1
 """A local activity holds up its workflow task, and with it the saga's other calls and its process's admission."""
 
+_waiting_for_database = WeakSet[Client]()
+"""The clients whose last request has timed out. Until one is answered, they leave requests to regular activities."""
+
 
 @activity.defn(name=REQUEST_LOCKS)
 async def request_locks(request: LockRequest, now: datetime) -> LockResponse:
     """Request locks. ``now`` is the workflow's time, so that no wait depends on a worker's clock."""
+    client = activity.client()
+    is_local = activity.info().is_local
+    if is_local and client in _waiting_for_database:
+        return UNANSWERED
     try:
-        async with asyncio.timeout(_LOCAL_TIMEOUT_SECONDS if activity.info().is_local else REQUEST_TIMEOUT.seconds):
-            return await _request_past_abandoned(activity.client(), request, now)
+        async with asyncio.timeout(_LOCAL_TIMEOUT_SECONDS if is_local else REQUEST_TIMEOUT.seconds):
+            response = await _request_past_abandoned(client, request, now)
     except TimeoutError:
+        _waiting_for_database.add(client)
         return UNANSWERED
     except AuditError as error:
         # In an outage, a traceback for each request of each waiter would keep the worker busy.
@@ -64,6 +73,8 @@ async def request_locks(request: LockRequest, now: datetime) -> LockResponse:
             error,
         )
         return UNANSWERED
+    _waiting_for_database.discard(client)
+    return response
 
 
 async def _request_past_abandoned(client: Client, request: LockRequest, now: datetime) -> LockResponse:

@@ -202,6 +202,8 @@ class ApplicationSaga:
     async def end(self, request: EndRequest) -> TransactionResult:
         """Commit the transaction or roll it back. Ending it again returns the same report."""
         self._record(request)
+        if request.after_calls:
+            await workflow.wait_condition(lambda: self._is_over() or not self._calls.awaits_attempt())
         if self._end is None:
             self._end = request
         return await asyncio.shield(self._ended)

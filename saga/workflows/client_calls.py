@@ -175,6 +175,11 @@ class ClientCallTable:
         for step in self._running_in_client():
             step.client.end_run()
 
+    def awaits_attempt(self) -> bool:
+        """Whether a request waits for a call that has made an attempt, and is neither pending nor orphaned."""
+        waiting = [call.step for call in self._calls.values() if call.step and self.is_in_flight(call)]
+        return any(step.forward.activity and not (step.polling or step.client.orphaned) for step in waiting)
+
     def has_lost_client(self) -> bool:
         """Whether the process of a running step has stopped taking its activities."""
         return any(step.client.is_unreachable for step in self._running_in_client())

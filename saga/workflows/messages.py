@@ -254,9 +254,12 @@ class EndRequest(ClientRequest):
     """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``.
 
     A ``commit`` with a ``reason`` is that of a run with incomplete work, whose saga ends as ``kept``.
+
+    With ``after_calls``, the client has calls without a reply. Those that have made an attempt end before the rollback.
     """
 
     commit: bool
+    after_calls: bool = Field(default=False, exclude_if=not_)
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
     advice: str = Field(default="", exclude_if=not_)
