@@ -59,6 +59,9 @@ class SagaWorkflowHandle:
         start: How it runs.
         task_queue: The queue of the workers that serve its tools.
         admit: Surrounds each update until the saga has accepted it, and may make it wait.
+
+    Attributes:
+        has_started: Whether the workflow is known to exist.
     """
 
     def __init__(

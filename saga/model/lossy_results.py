@@ -57,9 +57,9 @@ def load_result[ResultT: BaseModel](
     names = encodings.keys() & model.model_fields.keys()
     fields = {name: _read_field(model, name, stored[name], encodings[name]) for name in names}
     result = model.model_construct(**fields)
-    for name in model.model_fields.keys() - names:
-        # Its default is not what the call has returned.
-        vars(result).pop(name, None)
+    # It has filled in defaults, which the call has not returned, and may have taken a name for another field's alias.
+    vars(result).clear()
+    vars(result).update(fields)
     return result
 
 
