@@ -10,7 +10,17 @@ from temporalio.client import Client
 
 from countermand.agents.batch.state import MAX_CONCURRENCY, MAX_WAITING
 from countermand.cli.options.sagas import By, checked_id, temporal_client, who_decides
-from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    ERROR,
+    USAGE,
+    CommandError,
+    Json,
+    print_json,
+    print_result,
+    stderr,
+    stdout,
+)
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import ApprovalRequest
@@ -59,7 +69,7 @@ async def list_(
         pending = await _pending_in(client, batch) if batch else await pending_approvals(client)
     waiting = pending.requests
     if json_output:
-        print_json([request.model_dump(mode="json") for request in waiting])
+        print_json(waiting)
     elif waiting:
         stdout().print(_table_of(waiting))
     elif not pending.unanswered:
@@ -86,13 +96,10 @@ def _check_complete(pending: PendingApprovals) -> None:
 
 def _table_of(waiting: Sequence[ApprovalRequest]) -> Table:
     table = Table("approval", "agent", "call", "cost", "undo", "rule", "expires")
-    for column in table.columns:
-        # A person must see all of what they approve.
-        column.overflow = "fold"
     for request in waiting:
         table.add_row(
             request.id,
-            request.agent or "",
+            request.agent,
             f"{request.tool} {request.args}",
             str(request.cost or ""),
             request.undo,
@@ -135,11 +142,8 @@ async def _decide(approval: str | None, wanted: ApprovalStatus, options: Decisio
         decision = await decide_approval(
             client, approval_id, granted=granted, by=who, reason=options.reason, digest=digest
         )
-        if as_json:
-            print_json(decision.model_dump(mode="json"))
-        else:
-            time = decision.at.isoformat(timespec="seconds")
-            stdout().print(f"{approval_id}: {decision.answer} by {decision.by}, {time}", soft_wrap=True)
+        time = decision.at.isoformat(timespec="seconds")
+        print_result(decision, f"{approval_id}: {decision.answer} by {decision.by}, {time}", as_json=as_json)
         return decision.answer is wanted
 
     async def decide_one_of_many(request: ApprovalRequest) -> bool:

@@ -17,7 +17,14 @@ from pydantic import JsonValue
 from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
 from countermand.cli.options.sagas import SagaId, reading_client
 from countermand.cli.terminal import interruption
-from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, stdout
+from countermand.cli.terminal.console import (
+    ERROR,
+    Json,
+    as_usage_error,
+    print_json,
+    print_result,
+    stdout,
+)
 from countermand.runtime.databases import log_location, salts_location
 from countermand.runtime.embedded.endpoints import supervisor_pid
 from countermand.saga.audit.database import read_log
@@ -92,9 +99,7 @@ def show(saga: SagaId, /, *, log: LogLocation = None, as_json: Json = False) -> 
     for leaf in leaves:
         receipt, entries = read_leaf(leaf)
         if as_json:
-            shown: list[JsonValue] = [entry.model_dump(mode="json") for entry in entries]
-            fields: JsonObject = {"leaf": leaf.number, "receipt": receipt.model_dump(mode="json"), "entries": shown}
-            print_json({**fields, "ending": _outcome(entries)})
+            print_json({"leaf": leaf.number, "receipt": receipt, "entries": entries, "ending": _outcome(entries)})
         else:
             stdout().print(f"Receipt {receipt.n}, leaf {leaf.number}, {receipt.time:%Y-%m-%d %H:%M:%S}, {receipt.key}")
             for entry in entries:
@@ -147,10 +152,7 @@ def forget(
     with closing(SaltStore(location, create=False)) as store:
         if not store.forget(saga):
             raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
-    if as_json:
-        print_json({"forgotten": saga})
-    else:
-        stdout().print(f"Forgotten: {saga}")
+    print_result({"forgotten": saga}, f"Forgotten: {saga}", as_json=as_json)
     return 0
 
 
@@ -176,10 +178,7 @@ def trust(
     next_leaf = head.size if head else 0
     first = next_leaf if since is None else since
     trust_key(keys or folder / KEYRING_FILE, signer, first)
-    if as_json:
-        print_json({"trusted": signer.key_id, "since": first})
-    else:
-        stdout().print(f"Trusted: {signer.key_id}")
+    print_result({"trusted": signer.key_id, "since": first}, f"Trusted: {signer.key_id}", as_json=as_json)
     return 0
 
 
@@ -226,10 +225,8 @@ def _log(location: str | None) -> str | Path:
 
 
 def _checked(option: str, location: str) -> str:
-    try:
+    with as_usage_error(ValueError, option):
         return database_location(location)
-    except ValueError as error:
-        raise CommandError(f"{option}: {error}", USAGE) from None
 
 
 def _print_verification(checked: VerificationReport, *, as_json: bool) -> None:

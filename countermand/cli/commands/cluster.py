@@ -35,6 +35,7 @@ from countermand.cli.terminal.console import (
     Json,
     print_json,
     print_progress,
+    print_result,
     stderr,
     stdout,
 )
@@ -115,7 +116,7 @@ async def setup(*, json_output: Json = False) -> int:
     _trust_first_audit_key(settings)
 
     if json_output:
-        print_json(ready.model_dump(mode="json"))
+        print_json(ready)
         return 0
     attribute = "registered" if ready.registered else "already registered"
     stdout().print(
@@ -178,7 +179,7 @@ async def check(*, json_output: Json = False) -> int:
     async with temporal_client() as client:
         stranded = await stranded_steps(client, _queues_to_check(Settings()))
     if json_output:
-        print_json([step.model_dump(mode="json") for step in stranded])
+        print_json(stranded)
     else:
         for step in stranded:
             stdout().print(step.line, soft_wrap=True)
@@ -236,9 +237,6 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.
     changing = [tool for tool in tools.values() if tool.effect is not EffectKind.READ and tool.name not in BUILTIN]
     unlisted = sorted(tool.name for tool in changing if tool.list_effects is None)
-    if json_output:
-        print_json({**held.model_dump(mode="json"), "appended": appended, "unlisted": [*unlisted]})
-        return 0
     lines = [
         f"The restore is in the audit log. Held for a person: {counted(len(held.sagas), 'saga')}.",
         f"Appended again from Temporal, with their claims and purchases: {counted(appended, 'saga')}.",
@@ -248,7 +246,8 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_APP'])}.",
         "Then decide each held saga with 'countermand saga resolve' (docs/guides/backups.md).",
     ]
-    stdout().print("\n".join(lines), soft_wrap=True)
+    result = {**held.model_dump(mode="json"), "appended": appended, "unlisted": unlisted}
+    print_result(result, "\n".join(lines), as_json=json_output)
     return 0
 
 
@@ -271,14 +270,11 @@ async def rekey(*, json_output: Json = False) -> int:
         # The schedule has an encrypted argument too, which this writes again with the current key.
         await schedule_janitor(client, SagaOptions(), task_queue=settings.task_queue)
         done = await key_rotation.rekey(client, settings, print_progress)
-    if json_output:
-        print_json(done.model_dump(mode="json"))
-    else:
-        stdout().print(
-            f"Encrypted {counted(done.values, 'stored value')} with the key {done.key_id}, and gave "
-            f"{counted(done.workflows, 'workflow')} a new history. 'countermand doctor' says when old keys can go.",
-            soft_wrap=True,
-        )
+    summary = (
+        f"Encrypted {counted(done.values, 'stored value')} with the key {done.key_id}, and gave "
+        f"{counted(done.workflows, 'workflow')} a new history. 'countermand doctor' says when old keys can go."
+    )
+    print_result(done, summary, as_json=json_output)
     if done.unreadable:
         raise CommandError(
             f"{counted(done.unreadable, 'stored value')} could not be read: add the key that 'countermand doctor' "
@@ -294,7 +290,7 @@ async def doctor(*, json_output: Json = False) -> int:
     """Print the findings; the exit code is 1 if there is an error."""
     findings = await _findings()
     if json_output:
-        print_json([finding.model_dump(mode="json") for finding in findings])
+        print_json(findings)
     else:
         console = stdout()
         for finding in findings:
@@ -368,7 +364,7 @@ async def forget(
             "were deleted earlier, run 'countermand audit forget' for each, with the workers' COUNTERMAND_AUDIT_SALTS"
         )
     if json_output:
-        print_json(erased.model_dump(mode="json"))
+        print_json(erased)
     elif erased.conversations or erased.batches or erased.sagas:
         stdout().print(
             f"Erased {counted(erased.conversations, 'conversation')}, {counted(erased.batches, 'batch file')} and "

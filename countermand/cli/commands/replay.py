@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Annotated
 
 from cyclopts import App, Parameter
-from pydantic import JsonValue
 
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.application.client import Countermand
@@ -21,7 +20,9 @@ from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
     Json,
+    as_usage_error,
     print_json,
+    print_result,
     stdout,
 )
 from countermand.runtime.databases import open_checkpoints
@@ -87,11 +88,6 @@ async def record(
     if test:
         await asyncio.to_thread(test.write_text, source_of_test(bundle, state, recorded or ()), "utf-8")
 
-    if json_output:
-        print_json(
-            {"path": str(file), "test": test and str(test), "messages": len(bundle.messages), "contains": CONTAINS}
-        )
-        return COMMITTED
     size = f"{counted(len(bundle.messages), 'message')}, {counted(len(bundle.steps), 'step')}"
     lines = [
         f"Wrote {f'{test} and {file}' if test else file}: {size}.",
@@ -101,7 +97,8 @@ async def record(
         lines.append("Not tested: the code and the undos of the recorded tools.")
     if test and not state and "*" not in (recorded or ()):
         lines.append(f"Next, fill in the fixture 'state' in {test}. Until then the tests fail, and no tool runs.")
-    stdout().print("\n".join(lines), soft_wrap=True)
+    result = {"path": str(file), "test": test and str(test), "messages": len(bundle.messages), "contains": CONTAINS}
+    print_result(result, "\n".join(lines), as_json=json_output)
     return COMMITTED
 
 
@@ -164,15 +161,12 @@ async def run(
         hint = f"; the bundle says that it was recorded with {bundle.graph!r:.100}" if bundle.graph else ""
         raise CommandError(f"name the graph to run, as in --graph app:agent{hint}", USAGE)
 
-    try:
+    with as_usage_error(ReplayOptionInvalid):
         options = ReplayOptions(state=imported_function("--state", state), recorded=recorded or (), volatile=volatile)
         report, actual = await run_bundle(chosen, path, options, fault=fault, record=record_again)
-    except ReplayOptionInvalid as error:
-        raise CommandError(str(error), USAGE) from error
 
     if json_output:
-        sagas: JsonValue = [saga.model_dump(mode="json") for saga in actual.sagas]
-        print_json({"passed": not report.finding, **report.model_dump(mode="json"), "sagas": sagas})
+        print_json({"passed": not report.finding, **report.model_dump(mode="json"), "sagas": actual.sagas})
     else:
         numbers = count(1)
         for saga in actual.sagas:

@@ -266,7 +266,7 @@ def _selection(given: dict[str, object], saga_id: str | None) -> Selection:
 
 def _show_revoked(saga_id: str, report: SagaReport, *, as_json: bool) -> None:
     if as_json:
-        print_json(report.model_dump(mode="json"))
+        print_json(report)
     else:
         stdout().print(f"{saga_id}: {report.state}")
         for residual in report.residuals:

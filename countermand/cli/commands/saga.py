@@ -34,6 +34,8 @@ from countermand.cli.terminal.console import (
     exit_code_of,
     one_line,
     print_json,
+    print_result,
+    remarks,
     stderr,
     stdout,
     with_hint,
@@ -111,8 +113,7 @@ async def _sweep_once(client: Client, saga_id: str | None, *, as_json: bool) -> 
     reports = [report for lost in done.recovered if (report := await after_first_round(client, lost))]
 
     if as_json:
-        swept: JsonObject = done.model_dump(mode="json")
-        print_json({**swept, "sagas": [report.model_dump(mode="json") for report in reports]})
+        print_json({**done.model_dump(mode="json"), "sagas": reports})
     else:
         stdout().print(f"{done.examined} sagas ended without an outcome, {len(reports)} of them recovered.")
         for report in reports:
@@ -137,14 +138,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
         code = 0
 
     if as_json:
-        health: JsonObject = janitor.model_dump(mode="json")
-        print_json(
-            {
-                **health,
-                "backlog": backlog.model_dump(mode="json"),
-                "stuck": [workflow.model_dump(mode="json") for workflow in stuck],
-            }
-        )
+        print_json({**janitor.model_dump(mode="json"), "backlog": backlog, "stuck": stuck})
         return code
 
     for workflow in stuck:
@@ -192,8 +186,7 @@ async def reconcile(
         if with_repair:
             repairs = await repair(client, reconciliation, task_queue=queue, options=options_of(settings))
     if json_output:
-        whole: JsonObject = reconciliation.model_dump(mode="json")
-        print_json({**whole, "repairs": repairs.model_dump(mode="json") if repairs else None})
+        print_json({**reconciliation.model_dump(mode="json"), "repairs": repairs})
     else:
         _show_reconciliation(reconciliation, repairs)
     return NEEDS_ATTENTION if reconciliation.findings else COMMITTED
@@ -209,7 +202,7 @@ def _show_reconciliation(reconciliation: ReconciliationReport, repairs: RepairRe
         table = Table("finding", "tool", "key", "id", "amount", "detail")
         for finding in reconciliation.findings:
             amount = "" if finding.amount is None else in_major_units(finding.amount, finding.currency or "")
-            table.add_row(finding.kind, finding.tool, finding.key, finding.id or "", amount, finding.detail)
+            table.add_row(finding.kind, finding.tool, finding.key, finding.id, amount, finding.detail)
         console.print(table)
 
     if repairs is None:
@@ -278,8 +271,8 @@ async def list_(
         stdout().print(_as_table(found.items) if found.items else "No sagas found.")
     if found.has_more:
         stderr().print(f"There are more than {limit:,}: narrow the search, or raise --limit.", style="yellow")
-    if janitor and janitor.problem and not json_output:
-        stderr().print(f"warning: {janitor.problem}", style="yellow")
+    if janitor and janitor.problem:
+        remarks(as_json=json_output).print(f"warning: {janitor.problem}", style="yellow")
     return COMMITTED
 
 
@@ -322,8 +315,7 @@ async def show(
         described = await tools_for(client, detail.id)
 
     if json_output:
-        usage: JsonObject = {model: used.model_dump(mode="json") for model, used in usage_by_model.items()}
-        print_json({**detail.model_dump(mode="json"), "usage": usage})
+        print_json({**detail.model_dump(mode="json"), "usage": usage_by_model})
     else:
         _show_saga(detail, tools_of(client), described)
         for model, used in usage_by_model.items():
@@ -496,7 +488,7 @@ async def resolve(
             tools.named(known.tool)
         decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision))
     if json_output:
-        print_json(decided.model_dump(mode="json"))
+        print_json(decided)
     else:
         stdout().print(f"{saga_id} step {step}: {one_line(outcome_of(decision, decided))}", soft_wrap=True)
         if decided.probe_objects:
@@ -529,8 +521,5 @@ async def complete(
         raise CommandError(as_one_line(error), USAGE) from error
     async with temporal_client() as client:
         receipt = await complete_step(client, completion)
-    if json_output:
-        print_json({"key": key, "receipt": receipt})
-    else:
-        stdout().print(f"{one_line(key)}: {receipt}")
+    print_result({"key": key, "receipt": receipt}, f"{one_line(key)}: {receipt}", as_json=json_output)
     return COMMITTED

@@ -13,7 +13,7 @@ from countermand.application.client import Countermand
 from countermand.application.engine import WorkerOptions
 from countermand.cli.options.graphs import choose_application, default_graph, load_default_application
 from countermand.cli.options.parameters import ApplicationChoice
-from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
+from countermand.cli.terminal.console import USAGE, CommandError, print_result
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -128,13 +128,11 @@ async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, undoabl
     host = client.service_client.config.target_host
     if graph is not None:
         sagas.serve(graph, name=name)
-    if as_json:
-        print_json({"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": [*undoable]})
-    else:
-        line = f"{READY_PREFIX}serving {sagas.task_queue} at {host}; {counted(len(undoable), 'tool')} with an undo"
-        if undoable:
-            line += f": {', '.join(undoable)}"
-        stdout().print(line, soft_wrap=True)
+    line = f"{READY_PREFIX}serving {sagas.task_queue} at {host}; {counted(len(undoable), 'tool')} with an undo"
+    if undoable:
+        line += f": {', '.join(undoable)}"
+    ready = {"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": undoable}
+    print_result(ready, line, as_json=as_json)
     engine = sagas._running_engine()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     # The workers run on the engine's own loop. ``failure`` waits there, and raises the error that stops them.
     await asyncio.wrap_future(engine.submit(engine.failure()))

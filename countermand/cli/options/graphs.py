@@ -24,7 +24,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.models.allowed_files import grant_model
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
-from countermand.cli.terminal.console import USAGE, CommandError, print_progress
+from countermand.cli.terminal.console import USAGE, CommandError, as_usage_error, print_progress
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
@@ -82,10 +82,8 @@ class SelectedGraph:
     def configured(self, assignments: Sequence[str]) -> Self:
         """Return a copy whose graph has the values of ``--configurable``. Raises ``CommandError``."""
         templates = parse_assignments("--configurable", assignments)
-        try:
+        with as_usage_error(CountermandError):
             return replace(self, graph=self.graph.with_configurable(templates))
-        except CountermandError as error:
-            raise CommandError(str(error), USAGE) from error
 
     def choose_model(self, given: str | None) -> str:
         """Return the checked name of the model that is to answer, or "" if the graph uses its own.
@@ -99,12 +97,12 @@ class SelectedGraph:
         if given is not None:
             if not self.graph.takes_model:
                 raise CommandError(f"--model: the graph {self.graph.name} has its own models: omit --model", USAGE)
-            return self._check_model(given, "--model")
+            return check_model(given, self.settings, source="--model")
 
         is_users_graph = self.task_queue != self.settings.task_queue
         if not self.graph.takes_model or is_users_graph:
             return ""
-        return self._check_model(self.settings.model, "COUNTERMAND_MODEL")
+        return check_model(self.settings.model, self.settings, source="COUNTERMAND_MODEL")
 
     def check_lines(self, lines: Sequence[BatchLine]) -> tuple[BatchLine, ...]:
         """Check the models of a batch's lines, and return the lines with absolute paths in their names.
@@ -120,11 +118,8 @@ class SelectedGraph:
             if not self.graph.takes_model:
                 problem = f"the graph {self.graph.name} has its own models: remove the field 'model'"
                 raise CommandError(f"{source}: {problem}", USAGE)
-            checked[line.model] = self._check_model(line.model, source)
+            checked[line.model] = check_model(line.model, self.settings, source=source)
         return tuple(line.model_copy(update={"model": checked[line.model]}) if line.model else line for line in lines)
-
-    def _check_model(self, name: str, source: str) -> str:
-        return check_model(name, self.settings, source=source)
 
 
 def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]:
@@ -179,9 +174,8 @@ def _graph_of_demo() -> SelectedGraph:
 
 def default_graph() -> str | None:
     """The graph or the ``Countermand`` of the settings, or else the graph of the project in the current folder."""
-    settings = Settings()
-    if settings.app:
-        return settings.app
+    if app := Settings().app:
+        return app
     return _PROJECT if Path(_PROJECT).is_file() else None
 
 
@@ -196,10 +190,8 @@ def choose_application(name: str) -> LoadedApplication:
     """Load the application and graph that a command names. Raises ``CommandError``."""
     from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
 
-    try:
+    with as_usage_error(CountermandError):
         return LoadedApplication(*load_application(name, at_exit))
-    except CountermandError as error:
-        raise CommandError(str(error), USAGE) from error
 
 
 def application_of_settings() -> Countermand:
@@ -260,12 +252,10 @@ def check_model(name: str, settings: Settings, *, source: str) -> str:
     Raises:
         CommandError: The model is unknown or unavailable.
     """
-    try:
+    with as_usage_error(ModelUnavailable, source):
         check_model_name(name)
         if settings.embedded:
             check_provider(name)
-    except ModelUnavailable as error:
-        raise CommandError(f"{source}: {error}", USAGE) from error
 
     absolute = with_absolute_paths(name)
     # A name such as script:PATH makes a worker read a file, which it does only if a user of its machine has allowed it.

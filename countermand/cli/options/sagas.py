@@ -15,6 +15,7 @@ from countermand.cli.options.graphs import configured_application
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
+    as_usage_error,
     print_progress,
 )
 from countermand.runtime.client import connect
@@ -99,16 +100,14 @@ def own_queues(settings: Settings) -> list[str]:
 def checked_id(option: str, value: str) -> str:
     """Return the value of an option that becomes part of ids. Raises ``CommandError`` if ids may not contain it."""
     if not re.fullmatch(ID_PATTERN, value):
-        raise CommandError(f"{option} {value!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+        raise CommandError(f"{option} {value!r:.80}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
     return value
 
 
 def checked_account(option: str, value: str) -> str:
     """Return the value of an option that names a user or a tenant. Raises ``CommandError`` if it can't."""
-    try:
+    with as_usage_error(ValueError, f"{option} {value!r}"):
         return checked_account_id(value)
-    except ValueError as error:
-        raise CommandError(f"{option} {value!r}: {error}", USAGE) from None
 
 
 def who_decides(by: str | None) -> str:
@@ -135,19 +134,12 @@ def local_user() -> str:
     return name if re.fullmatch(ID_PATTERN, name) else "user"
 
 
-def imported(option: str, name: str) -> object:
-    """The object that an option names as ``module:attribute``. Raises ``CommandError`` if it can't be imported."""
-    try:
-        return import_named(name, option)
-    except ToolDeclarationError as error:
-        raise CommandError(str(error), USAGE) from error
-
-
 def imported_function(option: str, name: str | None) -> Callable[[], object] | None:
     """The function that an option names, or None if the option is not given. Raises ``CommandError``."""
     if name is None:
         return None
-    function = imported(option, name)
+    with as_usage_error(ToolDeclarationError):
+        function: object = import_named(name, option)
     if not callable(function):
         raise CommandError(f"{option}: {name} is not a function", USAGE)
     return function

@@ -8,7 +8,9 @@ import asyncio
 import json
 import re
 import sys
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, override
 
 from cyclopts import Parameter
@@ -19,16 +21,17 @@ from rich.segment import Segment
 from countermand.cli.terminal.interruption import read_answer
 
 if TYPE_CHECKING:  # keeps --help fast
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from pydantic import JsonValue
-    from rich.console import ConsoleOptions, HighlighterType, JustifyMethod, OverflowMethod, RenderableType
-    from rich.style import Style
+    from pydantic import BaseModel, JsonValue
+    from rich.console import ConsoleOptions, RenderableType
     from rich.table import Column, Table
     from rich.text import Text
 
     from countermand.agents.chat.turn_outcome import TurnOutcome
     from countermand.saga.model.reports import SagaState
+
+type JsonOutput = JsonValue | BaseModel | Sequence[JsonOutput] | Mapping[str, JsonOutput]
 
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
@@ -100,6 +103,15 @@ class CommandError(Exception):
         self.code = code
 
 
+@contextmanager
+def as_usage_error(kind: type[Exception], source: str = "") -> Generator[None]:
+    """Report an error of this kind as a mistake in the command. ``source`` says where that is, such as an option."""
+    try:
+        yield
+    except kind as error:
+        raise CommandError(f"{source}: {error}" if source else str(error), USAGE) from None
+
+
 def exit_code_of(state: SagaState | TurnOutcome) -> int:
     """The exit code for a saga's state or a turn's outcome; an open saga needs attention."""
     return _CODES.get(state, NEEDS_ATTENTION)
@@ -110,15 +122,19 @@ def worst(codes: list[int]) -> int:
     return max(codes, key=_BEST_TO_WORST.index, default=COMMITTED)
 
 
-def print_json(value: JsonValue) -> None:
-    """Print one JSON value on one line of standard output."""
-    write_json(json.dumps(value, ensure_ascii=False) + "\n")
-
-
-def write_json(document: str) -> None:
-    """Write a JSON document to standard output, with control characters as JSON escapes."""
-    sys.stdout.write(in_json(document))
+def print_json(value: JsonOutput) -> None:
+    """Print a value as one line of JSON on standard output, with control characters as JSON escapes."""
+    document = json.dumps(value, ensure_ascii=False, default=lambda model: model.model_dump(mode="json"))
+    sys.stdout.write(in_json(document) + "\n")
     sys.stdout.flush()
+
+
+def print_result(value: JsonOutput, for_people: str | Table, *, as_json: bool) -> None:
+    """Print a result on standard output, in the form that ``--json`` has chosen."""
+    if as_json:
+        print_json(value)
+    else:
+        stdout().print(for_people, soft_wrap=True)
 
 
 def print_progress(line: str) -> None:
@@ -131,27 +147,13 @@ def print_progress(line: str) -> None:
 class PlainConsole(Console):
     """Prints untrusted text literally: without markup and emoji codes, and with control characters as escapes."""
 
-    def __init__(self, *, errors: bool = False) -> None:
-        super().__init__(stderr=errors, highlight=False, markup=False, emoji=False)
+    def __init__(self, **options: Any) -> None:  # noqa: ANN401 - rich's own options
+        super().__init__(highlight=False, markup=False, emoji=False, **options)
 
     @override
-    def render_str(
-        self,
-        text: str,
-        *,
-        style: str | Style = "",
-        justify: JustifyMethod | None = None,
-        overflow: OverflowMethod | None = None,
-        emoji: bool | None = None,
-        markup: bool | None = None,
-        highlight: bool | None = None,
-        highlighter: HighlighterType | None = None,
-    ) -> Text:
+    def render_str(self, text: str, **options: Any) -> Text:
         # Escape before tables are laid out, so that column widths include the escapes.
-        return super().render_str(
-            visible(text), style=style, justify=justify, overflow=overflow, emoji=emoji, markup=markup,
-            highlight=highlight, highlighter=highlighter,
-        )  # fmt: skip
+        return super().render_str(visible(text), **options)
 
     @override
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
@@ -233,7 +235,13 @@ def stdout() -> Console:
 
 def stderr() -> Console:
     """The console for progress and errors."""
-    return PlainConsole(errors=True)
+    return PlainConsole(stderr=True)
+
+
+def remarks(*, as_json: bool) -> Console:
+    """The console for what only a person reads. It is standard error, and with ``--json`` it shows nothing."""
+    # A live display would capture standard output, unless its console is no terminal.
+    return PlainConsole(quiet=True, force_terminal=False) if as_json else stderr()
 
 
 # Escaping of untrusted text, so that it can't control a terminal, a browser, a spreadsheet or a log.
@@ -265,13 +273,14 @@ def _escape(match: re.Match[str]) -> str:
 # Hints for a command that waits, most likely because no worker is running.
 
 
-async def with_hint[ResultT](console: Console, hint: str, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+async def with_hint[ResultT](console: Console, hint: str, work: Awaitable[ResultT]) -> ResultT:
     """Await the work; show the hint if it takes long."""
-    working = asyncio.create_task(work)
-    await asyncio.wait({working}, timeout=HINT_AFTER)
-    if not working.done():
-        console.print(hint, style="yellow", soft_wrap=True)
-    return await working
+    show_hint = partial(console.print, hint, style="yellow", soft_wrap=True)
+    timer = asyncio.get_running_loop().call_later(HINT_AFTER, show_hint)
+    try:
+        return await work
+    finally:
+        timer.cancel()
 
 
 # Questions to the user.

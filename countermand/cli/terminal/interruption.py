@@ -7,7 +7,7 @@ exception is raised inside asyncio's own code, which would print a traceback.
 import asyncio
 import os
 import signal
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, closing
 from types import FrameType
 from typing import Any, cast
@@ -67,7 +67,7 @@ def exit_requested() -> bool:
     return _received_signals.last not in (None, signal.SIGINT)
 
 
-def read_input(prompt: str = "") -> str:
+def read_input(prompt: str) -> str:
     """Read a line from standard input, like ``input``, without missing a signal.
 
     ``input`` runs a signal's handler only when its wait is interrupted. A signal that arrives between the prompt and
@@ -130,20 +130,14 @@ def running_task() -> asyncio.Task[object]:
     return cast("asyncio.Task[object]", asyncio.current_task())
 
 
-async def serve_until_stopped(serving: Awaitable[object]) -> None:
-    """Await a server until it ends or a signal stops it. For a server, a signal is a normal end."""
-    task = running_task()
+async def wait_for_signal() -> None:
+    """Wait until a signal stops the command. For a server, that is a normal end."""
     try:
-        await serving
+        await asyncio.Event().wait()
     except asyncio.CancelledError:
         if not _received_signals.count:
             raise
-        task.uncancel()
-
-
-async def wait_for_signal() -> None:
-    """Wait until a signal stops the command."""
-    await serve_until_stopped(asyncio.Event().wait())
+        running_task().uncancel()
 
 
 async def _cancellable[ResultT](work: Coroutine[Any, Any, ResultT]) -> ResultT:

@@ -78,12 +78,9 @@ def test_a_signal_between_two_runs_is_a_keyboard_interrupt() -> None:
 
 
 def test_a_server_stopped_by_a_signal_ends_normally() -> None:
-    async def serves() -> None:
-        signal.raise_signal(signal.SIGTERM)
-        await asyncio.Event().wait()
-
     async def command() -> int:
-        await interruption.serve_until_stopped(serves())
+        signal.raise_signal(signal.SIGTERM)
+        await interruption.wait_for_signal()
         await asyncio.sleep(0)
         return 0
 

@@ -22,7 +22,7 @@ UNANSWERED = StepReport(
 
 def shown(*residuals: Residual) -> str:
     output = io.StringIO()
-    with LiveStepDisplay(Console(file=output, force_terminal=True, width=80), quiet=False) as display:
+    with LiveStepDisplay(Console(file=output, force_terminal=True, width=80)) as display:
         display.show(SagaReport(id="chat/t1", state=SagaState.COMPENSATING, steps=(UNANSWERED,), residuals=residuals))
     return output.getvalue()
 

@@ -53,18 +53,11 @@ _STATE_LABELS = (
 
 
 class BatchProgressDisplay:
-    """Shows a batch's progress.
+    """Shows the progress of the batch with an id."""
 
-    Args:
-        console: The console to write to.
-        batch: The batch's id.
-        quiet: Show nothing.
-    """
-
-    def __init__(self, console: Console, batch: str, *, quiet: bool) -> None:
+    def __init__(self, console: Console, batch: str) -> None:
         self._console = console
         self._batch = batch
-        self._quiet = quiet
         self._last: BatchStatus | None = None
         # When the last line was printed in a pipe, and how many sagas had ended by then.
         self._printed_at = monotonic()
@@ -75,15 +68,14 @@ class BatchProgressDisplay:
         self._live = Live(console=console, auto_refresh=False, transient=True)
 
     def __enter__(self) -> Self:
-        if not self._quiet:
-            self._console.print(f"batch {self._batch}", style="dim")
-            if self._console.is_terminal:
-                self._live.start()
+        self._console.print(f"batch {self._batch}", style="dim")
+        if self._console.is_terminal:
+            self._live.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._live.stop()
-        if self._last is not None and not self._quiet:
+        if self._last is not None:
             self._console.print(status_line(self._last), soft_wrap=True)
 
     def show(self, now: BatchStatus) -> None:
@@ -92,7 +84,7 @@ class BatchProgressDisplay:
         self._last = now
         if self._live.is_started:
             self._live.update(Group(self._bar(now), _counts(now)), refresh=True)
-        elif has_news and not self._quiet:
+        elif has_news:
             self._printed_at = monotonic()
             self._ended_when_printed = now.ended
             self._console.print(status_line(now), soft_wrap=True)

@@ -53,11 +53,13 @@ from countermand.cli.terminal.console import (
     OPEN,
     USAGE,
     CommandError,
+    as_usage_error,
     confirm,
     one_line,
     print_json,
+    print_result,
+    remarks,
     stderr,
-    stdout,
     worst,
 )
 from countermand.cli.terminal.interruption import exit_requested
@@ -134,9 +136,10 @@ async def run_file(
                 raise CommandError(f"{file}: {error}", USAGE) from error
             code = await watch.serve_and_show(selected, workers)
 
-    if read.bad and not json_output:
-        stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
-    return worst([code, USAGE]) if read.bad else code
+    if not read.bad:
+        return code
+    remarks(as_json=json_output).print(f"{_count(read.bad)} did not run: see above", style="red")
+    return worst([code, USAGE])
 
 
 async def resume_batch(batch: str, *, options: RunOptions, graph: str | None, json_output: bool) -> int:
@@ -257,12 +260,12 @@ class _BatchWatcher:
 
     async def show(self) -> int:
         """Show the progress, the main reasons for failures, and what to do next. Returns the worst line's exit code."""
+        console = remarks(as_json=self.as_json)
         batch = await read_snapshot(self.client, self.batch)
-        if not self.as_json:
-            for note in rollbacks_in(batch):
-                stderr().print(note, style="yellow", soft_wrap=True)
+        for note in rollbacks_in(batch):
+            console.print(note, style="yellow", soft_wrap=True)
         shown: set[str] = set()
-        with BatchProgressDisplay(stderr(), self.batch, quiet=self.as_json) as progress:
+        with BatchProgressDisplay(console, self.batch) as progress:
             async with aclosing(batches.watch(self.client, self.batch)) as updates:
                 async for now, ended in updates:
                     progress.show(now)
@@ -273,13 +276,12 @@ class _BatchWatcher:
         batch = await read_snapshot(self.client, self.batch)
         now = batch.status
         failures = await read_failures(self.client, self.batch)
-        if not self.as_json:
-            for line in failure_lines(failures):
-                stderr().print(line, style="yellow", soft_wrap=True)
-            for step in next_steps(now, batch.state.settings):
-                stderr().print(step, soft_wrap=True)
-        elif failures:
-            print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
+        for line in failure_lines(failures):
+            console.print(line, style="yellow", soft_wrap=True)
+        for step in next_steps(now, batch.state.settings):
+            console.print(step, soft_wrap=True)
+        if self.as_json and failures:
+            print_json({"failures": failures[:MAX_REASONS]})
         return exit_code_of_batch(now)
 
     def _prints(self, ended: EndedAttempt, batch: BatchSnapshot) -> bool:
@@ -290,10 +292,7 @@ class _BatchWatcher:
     async def _print_lines(self, ended: Sequence[EndedAttempt]) -> None:
         """Print the result of each attempt."""
         for line in await bounded_gather(partial(read_line, self.client), ended):
-            if self.as_json:
-                print_json(line.model_dump(mode="json"))
-            else:
-                stdout().print(one_line(f"{line.saga.id}: {line.ending}: {line.text}"), soft_wrap=True)
+            print_result(line, one_line(f"{line.saga.id}: {line.ending}: {line.text}"), as_json=self.as_json)
 
 
 def _confirm_duplicates(file: str, duplicates: DuplicateLines, *, as_json: bool) -> None:
@@ -335,7 +334,7 @@ def _count(bad: Sequence[InvalidBatchLine]) -> str:
 def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool) -> None:
     for line in bad:
         if as_json:
-            print_json({"bad": line.model_dump(mode="json")})
+            print_json({"bad": line})
         else:
             stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
@@ -352,11 +351,9 @@ def _content_of(file: str) -> bytes:
 
 
 def _read(file: str, encoding: str, wording: Wording, selected: SelectedGraph) -> BatchFile:
-    try:
+    with as_usage_error(BatchInvalid):
         wording.templates.check_for(selected.graph)
         read = read_batch(_content_of(file), wording, name=file, encoding=encoding)
-    except BatchInvalid as error:
-        raise CommandError(str(error), USAGE) from error
     read = read.with_valid_contexts(selected.graph, Principal(user=local_user()))
     return replace(read, lines=selected.check_lines(read.lines))
 
@@ -369,8 +366,8 @@ def _show_first_requests(file: BatchFile, *, as_json: bool) -> None:
             print_json({"number": line.number, "id": line.shown_id, "request": line.text})
         else:
             stderr().print(one_line(f"{file.name}:{line.number}: {line.text}"), style="dim", soft_wrap=True)
-    if len(valid) > _SHOWN_REQUESTS and not as_json:
-        stderr().print(f"and {counted(len(valid) - _SHOWN_REQUESTS, 'other request')}", style="dim")
+    if len(valid) > _SHOWN_REQUESTS:
+        remarks(as_json=as_json).print(f"and {counted(len(valid) - _SHOWN_REQUESTS, 'other request')}", style="dim")
 
 
 def _settings_in(options: RunOptions) -> dict[str, object]:

@@ -22,7 +22,7 @@ from countermand.cli.commands.batch.progress import (
     status_line,
 )
 from countermand.cli.options.sagas import Limit, checked_account, reading_client
-from countermand.cli.terminal.console import COMMITTED, one_line, print_json, stderr, stdout
+from countermand.cli.terminal.console import COMMITTED, one_line, print_json, print_result, stderr, stdout
 from countermand.saga.model.types import ANONYMOUS, JsonObject
 
 _SAMPLED_LINES = 5
@@ -44,10 +44,7 @@ async def list_(
         now = batch.status
         started = f"{batch.started:%Y-%m-%d %H:%M:%S}" if batch.started else ""
         table.add_row(now.id, one_line(now.title), batch.user, batch.application, started, one_line(status_line(now)))
-    if json_output:
-        print_json([batch.model_dump(mode="json") for batch in found.items])
-    else:
-        stdout().print(table if found.items else "No batches found.")
+    print_result(found.items, table if found.items else "No batches found.", as_json=json_output)
     if found.has_more:
         stderr().print(f"There are more than {limit:,}: raise --limit.", style="yellow")
     return COMMITTED
@@ -74,17 +71,16 @@ async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> Batc
     failures = await read_failures(client, batch_id)
     needs_worker = await _needs_worker(client, batch)
     if as_json:
-        main_failures = [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]
         more: JsonObject = {"cancelling": len(batch.cancelling), "needs_worker": needs_worker}
-        print_json({**now.model_dump(mode="json"), **more, "failures": [*main_failures]})
+        print_json({**now.model_dump(mode="json"), **more, "failures": failures[:MAX_REASONS]})
         return now
 
     settings = batch.state.settings
     lines = [status_line(now), *failure_lines(failures), *rollbacks_in(batch)]
     if needs_worker:
         lines.append(f"No worker serves {settings.graph.name}, so nothing continues.")
-    if needs_worker and not now.paused:
-        lines.append(f"To continue: {resume_command(batch_id, settings)}")
+        if not now.paused:
+            lines.append(f"To continue: {resume_command(batch_id, settings)}")
     stdout().print(*lines, *next_steps(now, settings), sep="\n", soft_wrap=True)
     return now
 

@@ -1,7 +1,6 @@
 """``countermand chat``: a conversation with a graph, at a prompt or with ``-m``."""
 
 import asyncio
-import re
 import shlex
 import sys
 import uuid
@@ -23,7 +22,7 @@ from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
 from countermand.cli.options.graphs import SelectedGraph, load_selected_graph
 from countermand.cli.options.parameters import Configurable, GraphChoice
-from countermand.cli.options.sagas import checked_account, local_user
+from countermand.cli.options.sagas import checked_account, checked_id, local_user
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -34,7 +33,6 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.types import ID_PATTERN
 from countermand.tools.demo import Simulator
 
 
@@ -62,9 +60,9 @@ def chat(
     configurable: Configurable = (),
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
-    name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else session
+    name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else checked_id("--session", session)
     acts_for = local_user() if user is None else checked_account("--user", user)
-    _check(name, message)
+    _check_messages(message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
     selected = load_selected_graph(graph).configured(configurable)
@@ -114,10 +112,7 @@ def _options_to_repeat(graph: str | None, user: str | None, configurable: tuple[
     return "".join(f" {option} {shlex.quote(value)}" for option, value in options if value)
 
 
-def _check(session: str, messages: tuple[str, ...]) -> None:
-    """Check the arguments before anything is started."""
-    if not re.fullmatch(ID_PATTERN, session):
-        raise CommandError("--session: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+def _check_messages(messages: tuple[str, ...]) -> None:
     for number, text in enumerate(messages, start=1):
         if not text.strip() or len(text) > MAX_TEXT:
             raise CommandError(f"-m {number}: a message must have 1 to {MAX_TEXT:,} characters", USAGE)

@@ -62,15 +62,9 @@ def show_answer(console: Console, text: str) -> None:
 
 
 class LiveStepDisplay:
-    """Shows a saga's steps on a terminal. Prints nothing in a pipe.
+    """Shows a saga's steps on a terminal. Prints nothing in a pipe."""
 
-    Args:
-        console: The console to write to.
-        quiet: Show nothing.
-    """
-
-    def __init__(self, console: Console, *, quiet: bool) -> None:
-        self._is_shown = console.is_terminal and not quiet
+    def __init__(self, console: Console) -> None:
         self._live = Live(console=console, refresh_per_second=8)
         self._busy = Spinner("dots", style="yellow")
         self._table = Table.grid()
@@ -78,7 +72,7 @@ class LiveStepDisplay:
 
     def __enter__(self) -> Self:
         # Rich prints nothing for a live display that was not started.
-        if self._is_shown:
+        if self._live.console.is_terminal:
             self._live.start()
             self._refresh()
         return self

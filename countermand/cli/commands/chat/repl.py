@@ -58,6 +58,7 @@ from countermand.cli.terminal.console import (
     exit_code_of,
     one_line,
     print_json,
+    remarks,
     stderr,
     stdout,
     with_hint,
@@ -228,7 +229,7 @@ class ChatTerminal:
         """Run one line of input, which is a command or a message, and return its exit code."""
         if text.strip() == "/undo":
             return self._undo()
-        if self._simulator is None or not is_command(text):
+        if self._simulator is None or not text.startswith("/"):
             return self._turn(text)
         try:
             run_in(self._runner, run_command(text, self._simulator, self._console))
@@ -303,14 +304,14 @@ class ChatTerminal:
         if saga is None or saga.state in LASTING:
             return self._fail(f"the order may not have been undone: see 'countermand saga show {order.id}'")
         if self._as_json:
-            print_json({"saga": saga.model_dump(mode="json")})
+            print_json({"saga": saga})
         else:
             self._show_later_outcome(saga)
         return COMMITTED if saga.state is SagaState.COMPENSATED else NEEDS_ATTENTION
 
     def _show_revocation(self, found: RevocationReport, show: Callable[[Console, SagaPreview], None]) -> None:
         if self._as_json:
-            print_json({"revocation": found.model_dump(mode="json")})
+            print_json({"revocation": found})
         elif found.sagas:
             (order,) = found.sagas
             show(stdout(), order)
@@ -394,7 +395,7 @@ class ChatTerminal:
         self._was_interrupted = False
         # The sending is shielded from Ctrl-C. Otherwise a turn might start without our learning its id to stop it.
         sending = asyncio.create_task(self._send(message))
-        with LiveStepDisplay(self._console, quiet=self._as_json) as live:
+        with LiveStepDisplay(remarks(as_json=self._as_json)) as live:
             try:
                 accepted = await asyncio.shield(sending)
                 return await self._watch(accepted, live)
@@ -472,7 +473,7 @@ class ChatTerminal:
         self._announced.add(announcement)
 
         if self._as_json:
-            print_json({"pending": pending.model_dump(mode="json")})
+            print_json({"pending": pending})
         else:
             self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
             self._console.print("You don't need to order again. Ctrl-C stops this turn.", style="dim")
@@ -480,7 +481,7 @@ class ChatTerminal:
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""
         if self._as_json:
-            print_json({"approval": request.model_dump(mode="json")})
+            print_json({"approval": request})
             return
         describe(self._console, request)
         self._console.print(f"To approve it: {how_to_grant(request)}", soft_wrap=True)
@@ -534,11 +535,6 @@ def _input_lines() -> Iterator[str]:
 
 
 # The commands at the prompt of ``chat`` that control simulated providers.
-
-
-def is_command(text: str) -> bool:
-    """Whether a line is for the terminal, not for the agents."""
-    return text.startswith("/")
 
 
 async def run_command(text: str, simulator: Simulator, console: Console) -> None:
