@@ -1,6 +1,5 @@
 """``countermand check``: review a graph's declarations, or run a conversation once for each fault at each write."""
 
-import asyncio
 import json
 import sys
 from collections.abc import Sequence
@@ -25,8 +24,10 @@ from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
     Json,
+    confirm,
     print_json,
     print_progress,
+    print_result,
     stderr,
     stdout,
 )
@@ -92,7 +93,7 @@ async def check(
     persons_edit = imported_function("--edit", edit)
 
     if not yes:
-        await asyncio.to_thread(_confirm)
+        _confirm()
     report = await run_check(
         subject,
         turns,
@@ -117,10 +118,7 @@ def _review(chosen: str, *, json_output: bool) -> int:
     with redirect_stdout(sys.stderr):
         sagas, graph = _load(chosen)
         report = review(graph, sagas)
-    if json_output:
-        print_json({"passed": report.passed, **report.model_dump(mode="json")})
-    else:
-        stdout().print(str(report), soft_wrap=True)
+    print_result({"passed": report.passed, **report.model_dump(mode="json")}, str(report), as_json=json_output)
     return 0 if report.passed else ERROR
 
 
@@ -158,8 +156,7 @@ def _confirm() -> None:
     """Raise ``CommandError`` unless the user confirms that the tools are connected to a test system."""
     if not sys.stdin.isatty():
         raise CommandError(f"{_WARNING} Connect them to a test system, and pass --yes", USAGE)
-    stderr().print(f"{_WARNING}\nAre they connected to a test system? [y/N] ", end="", soft_wrap=True)
-    if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+    if not confirm(stderr(), f"{_WARNING}\nAre they connected to a test system?"):
         raise CommandError("nothing was run", USAGE)
 
 

@@ -251,6 +251,15 @@ async def test_a_closed_pipe_is_not_an_error(commands: Commands, running: Runnin
     assert (ran.code, ran.out, ran.err) == (141, "", "")
 
 
+async def test_ctrl_c_at_the_question_of_check_ends_the_command(commands: Commands) -> None:
+    async with commands.in_terminal("check", "app:agent", "--bundle", str(BUNDLE)) as terminal:
+        await terminal.shows("Are they connected to a test system? [y/N]")
+        terminal.type("\x03")
+
+        await terminal.shows("nothing was run")
+        assert await terminal.process.wait() == 2
+
+
 async def test_closed_standard_streams_are_not_an_error(commands: Commands) -> None:
     assert await through_a_shell(commands, '"$@" <&- >&-', "--help") == CommandResult(0, "", "")
     assert await through_a_shell(commands, '"$@" 2>&-', "--nothing") == CommandResult(2, "", "")
