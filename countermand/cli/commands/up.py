@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from cyclopts import Parameter
 
-from countermand.cli.terminal.console import CommandError, Json, print_json, stdout
+from countermand.cli.terminal.console import CommandError, Json, print_json, print_result, stdout
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
@@ -84,6 +84,8 @@ def _check_ports(requested: ServerPorts, reply: SupervisorReply) -> None:
         # The servers have failed to start, which ``_show`` reports.
         return
     running = reply.endpoints
+    if requested.ui is not None and running.temporal_ui is None:
+        raise CommandError("--ui-port: the servers already run without the UI: stop them first (countermand down)")
     urls = {
         "temporal": f"//{running.temporal_host}",
         "ui": running.temporal_ui,
@@ -91,11 +93,8 @@ def _check_ports(requested: ServerPorts, reply: SupervisorReply) -> None:
         "world": running.world_url,
     }
     for name, port in requested:
-        served = urlsplit(urls[name]).port
-        # Port 0 accepts any port. For the UI it still means that there must be one, since None means no UI.
-        if name == "ui" and port is not None and served is None:
-            raise CommandError("--ui-port: the servers already run without the UI: stop them first (countermand down)")
-        if port and port != served:
+        # Port 0 accepts any. The URL is then not parsed: that of the user's own Redis may have several hosts.
+        if port and port != (served := urlsplit(urls[name]).port):
             raise CommandError(
                 f"--{name}-port {port}: the servers already run on port {served}: stop them first (countermand down)"
             )
@@ -138,8 +137,5 @@ async def down(*, json_output: Json = False) -> int:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
     await wait_until_stopped(folder)
-    if json_output:
-        print_json({"stopped": pid})
-    else:
-        stdout().print("Stopped." if pid else "No servers were running.")
+    print_result({"stopped": pid}, "Stopped." if pid else "No servers were running.", as_json=json_output)
     return 0
