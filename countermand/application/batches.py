@@ -7,17 +7,22 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
-from countermand.agents.batch.amendments import BatchConflict
+from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
 from countermand.agents.batch.batch_file import BatchFile, read_batch
 from countermand.agents.batch.failures import read_failures
+from countermand.agents.batch.launch import start_file
 from countermand.agents.batch.lines import BatchInvalid, BatchLine
 from countermand.agents.batch.report import BatchLineResult, read_line
 from countermand.agents.batch.sheets import MAX_FILE_BYTES
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
+from countermand.agents.batch.state import BatchSettings
 from countermand.agents.batch.store import ALL
 from countermand.agents.batch.templates import Wording
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.history.temporal_queries import bounded_gather, unreachable_means
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.types import JsonObject, Principal
 
 
@@ -40,10 +45,36 @@ def read_lines(
 
     file = read_batch(content, wording, name=name).with_valid_contexts(graph, principal)
     file.require_all_valid()
+    if not graph.takes_model and any(line.model for line in file.lines):
+        raise CountermandError(f"the graph {graph.name} has its own models: remove the field 'model' of the lines")
     return file
 
 
-async def wait_for_results(client: Client, batch_id: str, lines: Sequence[BatchLine]) -> list[BatchLineResult]:
+async def run_lines(
+    client: Client,
+    file: BatchFile,
+    settings: BatchSettings,
+    *,
+    key: str,
+    application: str,
+    retry: set[TurnOutcome],
+    again: bool,
+) -> list[BatchLineResult]:
+    """Start the batch of an idempotency key, or resume it, and return its results. ``application`` is a task queue."""
+    queue = queue_of_batches(application)
+    with unreachable_means(f"The batch may go on: to follow it, repeat this call with idempotency_key={key!r}"):
+        batch_id = await batches.batch_of_request(
+            client, key, file.lines, application=application, graph=settings.graph.name, principal=settings.principal
+        )
+        try:
+            await start_file(client, batch_id, file, settings, task_queue=queue, retry=retry, again=again)
+        except DuplicateLines as duplicates:
+            advice = "remove them, give them new ids, or pass again=True; nothing was started"
+            raise BatchConflict(f"{duplicates}: {advice}") from duplicates
+        return await _wait_for_results(client, batch_id, file.lines)
+
+
+async def _wait_for_results(client: Client, batch_id: str, lines: Sequence[BatchLine]) -> list[BatchLineResult]:
     """Wait for a batch, and return the last attempt at each of these lines. Raises ``BatchConflict`` if it pauses."""
     async for _ in batches.watch(client, batch_id):
         continue

@@ -6,7 +6,7 @@
 import asyncio
 import uuid
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial
@@ -33,7 +33,6 @@ from countermand.agents.langgraph.options import (
     PrincipalSource,
     TransactionOptions,
 )
-from countermand.agents.langgraph.stream_chunks import RunResult
 from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
@@ -42,25 +41,19 @@ from countermand.agents.langgraph.wrap import WrapArguments, wrap, wrapping_of
 from countermand.agents.notices import NoticeRenderer
 from countermand.application.engine import ApplicationEngine, EngineRegistry, WorkerOptions
 from countermand.application.names import checked_id, default_name, task_queue_of
+from countermand.application.reports import report_in, report_of_saga, report_of_thread
 from countermand.application.transaction_block import TransactionBlock
-from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, blocking
-from countermand.saga.history.load import all_steps
-from countermand.saga.history.owners import may_read_saga
-from countermand.saga.history.temporal_queries import unreachable_means
-from countermand.saga.model.access import UNSET_SCOPE, Scope, UnsetScope, check_scope
-from countermand.saga.model.errors import CountermandError, ToolRefused
-from countermand.saga.model.ids import queue_of_batches
+from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, blocking
+from countermand.saga.model.access import UNSET_SCOPE, Scope, UnsetScope
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.tool_spec import DeclaredTool
-from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
-from countermand.saga.model.user_accounts import checked_account_id, stored_name
 from countermand.saga.pipeline.inner_calls import outer_attempt, outer_call
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
-from countermand.tools.adapters.call_context import recorded_name_of
 
 if TYPE_CHECKING:
     from countermand.agents.batch.report import BatchLineResult
@@ -69,8 +62,6 @@ if TYPE_CHECKING:
     from countermand.saga.revocation.selection import Selection
 
 _engines = EngineRegistry()
-
-_MAY_BE_REVOKING = "The revocation may go on: repeat this call, which undoes nothing twice"
 
 
 class Countermand:
@@ -291,10 +282,11 @@ class Countermand:
         """
         if config is not None:
             thread = GraphThread.of(cast("AnyGraph", source), config)
-            return SyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread, scope)).wait()
+            engine = self._running_engine()
+            return SyncCaller(engine.submit, partial(report_of_thread, engine.client, thread, scope)).wait()
         if isinstance(source, str):
-            return blocking(self._report_of_saga)(source, scope)
-        return _report_in(source)
+            return blocking(report_of_saga)(self.client, source, scope)
+        return report_in(source)
 
     @overload
     async def areport(self, saga_id: str, /, *, scope: Scope = ...) -> SagaReport: ...
@@ -314,12 +306,11 @@ class Countermand:
         """
         if config is not None:
             thread = GraphThread.of(cast("AnyGraph", source), config)
-            return await AsyncCaller(
-                self._running_engine().submit, partial(self._report_of_thread, thread, scope)
-            ).wait()
+            engine = self._running_engine()
+            return await AsyncCaller(engine.submit, partial(report_of_thread, engine.client, thread, scope)).wait()
         if isinstance(source, str):
-            return await self._report_of_saga(source, scope)
-        return _report_in(source)
+            return await report_of_saga(self.client, source, scope)
+        return report_in(source)
 
     def transaction(
         self,
@@ -452,9 +443,10 @@ class Countermand:
         """
         from countermand.agents.chat.client import ChatClient
         from countermand.application.conversation import Conversation
+        from countermand.application.model_choice import checked_model
         from countermand.runtime.client import options_of
 
-        chosen_model = self._checked_model(graph, model)
+        chosen_model = checked_model(graph, model, self.settings)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> ChatClient:
@@ -468,11 +460,9 @@ class Countermand:
                 tenant=principal.tenant,
             )
 
-        return Conversation(connect, self._admitted, name, principal.user, is_named=bool(session))
-
-    def _admitted(self) -> AbstractAsyncContextManager[None]:
-        """Surround a request that starts a turn: it waits while Temporal is busy. Raises ``Overloaded``."""
-        return self._running_engine().admitted()
+        return Conversation(
+            connect, lambda: self._running_engine().admitted(), name, principal.user, is_named=bool(session)
+        )
 
     async def arun_batch(
         self,
@@ -524,22 +514,16 @@ class Countermand:
             for line in sagas.run_batch(["A flight to Oslo"], graph=served, idempotency_key="monday"):
                 print(line.number, line.ending, line.text)
         """
-        from countermand.agents.batch import client as batches
-        from countermand.agents.batch.amendments import BatchConflict, DuplicateLines
-        from countermand.agents.batch.launch import start_file
         from countermand.agents.batch.state import BatchSettings, FailureThreshold, outcomes_to_retry
         from countermand.agents.batch.templates import LineTemplates, Wording
-        from countermand.application.batches import read_lines, wait_for_results
+        from countermand.application.batches import read_lines, run_lines
+        from countermand.application.model_choice import checked_model
         from countermand.runtime.client import options_of
 
-        chosen_model = self._checked_model(graph, model)
+        chosen_model = checked_model(graph, model, self.settings)
         templates = LineTemplates(id=id, user=user, configurable=configurable or {}, context=context or {})
         file = read_lines(lines, Wording(prompt=prompt, templates=templates), graph, principal)
-        checked = file.lines
-        if not graph.takes_model and any(line.model for line in checked):
-            raise CountermandError(f"the graph {graph.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
-        key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
         settings = BatchSettings(
             graph=graph,
             model=chosen_model,
@@ -548,18 +532,9 @@ class Countermand:
             concurrency=concurrency,
             stop_after=None if stop_after_failures is None else FailureThreshold(lines=stop_after_failures),
         )
+        key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
         retry = outcomes_to_retry(failed=retry_failed, revoked=retry_revoked)
-        queue = queue_of_batches(self.task_queue)
-        with unreachable_means(f"The batch may go on: to follow it, repeat this call with idempotency_key={key!r}"):
-            batch_id = await batches.batch_of_request(
-                client, key, checked, application=self.task_queue, graph=graph.name, principal=principal
-            )
-            try:
-                await start_file(client, batch_id, file, settings, task_queue=queue, retry=retry, again=again)
-            except DuplicateLines as duplicates:
-                advice = "remove them, give them new ids, or pass again=True; nothing was started"
-                raise BatchConflict(f"{duplicates}: {advice}") from duplicates
-            return await wait_for_results(client, batch_id, checked)
+        return await run_lines(client, file, settings, key=key, application=self.task_queue, retry=retry, again=again)
 
     async def arevoke(
         self,
@@ -594,25 +569,11 @@ class Countermand:
             report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
             assert report.state == "compensated"
         """
-        from countermand.saga.revocation.client import check_may_revoke, revoke
+        from countermand.application.revocations import revoke_saga
 
-        actor = _actor(by, scope)
-        client = await self.client()
-        with unreachable_means(_MAY_BE_REVOKING):
-            # This comes first, because the next error would reveal another user's saga.
-            await check_may_revoke(client, saga_id, scope)
-            for step in await all_steps(client, saga_id):
-                # This raises ``ToolMissing`` now. Otherwise the revocation would wait for a worker with the tool.
-                tools_of(client).named(step.tool)
-            return await revoke(
-                client,
-                saga_id,
-                by=stored_name(by),
-                actor=actor,
-                reason=reason,
-                scope=scope,
-                despite_conflicts=despite_conflicts,
-            )
+        return await revoke_saga(
+            self.client, saga_id, by=by, reason=reason, scope=scope, despite_conflicts=despite_conflicts
+        )
 
     async def apreview_revoke(
         self, selection: "Selection", *, by: str, scope: Scope | UnsetScope = UNSET_SCOPE
@@ -636,12 +597,10 @@ class Countermand:
             report = await sagas.aconfirm_revoke(preview.id, by="grace", reason="booked twice")
             assert report.done.sagas == {"compensated": 1}
         """
-        from countermand.saga.revocation.client import preview_revoke
+        from countermand.application.revocations import preview
 
-        actor = _actor(by, scope)
         own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
-        with unreachable_means("Nothing was undone"):
-            return await preview_revoke(await self.client(), own, actor=actor, scope=scope)
+        return await preview(self.client, own, by=by, scope=scope)
 
     async def aconfirm_revoke(
         self, preview_id: str, *, by: str, reason: str, scope: Scope | UnsetScope = UNSET_SCOPE
@@ -659,13 +618,9 @@ class Countermand:
                 another person.
             ValueError: The scope names no user, or is missing although the preview was made with one.
         """
-        from countermand.saga.revocation.client import check_may_control, confirm_revoke, read_status
+        from countermand.application.revocations import confirm
 
-        actor = _actor(by, scope)
-        client = await self.client()
-        with unreachable_means(_MAY_BE_REVOKING):
-            check_may_control(await read_status(client, preview_id), scope)
-            return await confirm_revoke(client, preview_id, actor=actor, reason=reason)
+        return await confirm(self.client, preview_id, by=by, reason=reason, scope=scope)
 
     run_batch = blocking(arun_batch)
     revoke = blocking(arevoke)
@@ -708,20 +663,6 @@ class Countermand:
     async def __aexit__(self, *_error: object) -> None:
         await asyncio.to_thread(self.close)
 
-    def _checked_model(self, graph: ServedGraph, model: str | None) -> str:
-        """Check the model of a chat or a batch. No model means the graph's own models."""
-        from countermand.agents.models.allowed_files import grant_model
-        from countermand.agents.models.names import check_model_name, with_absolute_paths
-
-        if not model:
-            return ""
-        if not graph.takes_model:
-            raise CountermandError(f"the graph {graph.name} has its own models: omit model=, or give it a TurnContext")
-        model = with_absolute_paths(model)
-        check_model_name(model)
-        grant_model(model, self.settings.state_folder)  # Lets workers open the file of a model like ``script:PATH``.
-        return model
-
     def _begin(self, options: TransactionOptions) -> Transaction:
         is_in_undo = outer_attempt.get() is not None and outer_call() is None
         if is_in_undo:
@@ -735,30 +676,6 @@ class Countermand:
         if self.settings.record_runs:
             transaction.record_with(RunRecorder())
         return transaction
-
-    async def _report_of_saga(self, saga_id: str, scope: Scope | UnsetScope) -> SagaReport:
-        client = await self.client()
-        with unreachable_means("Try again"):
-            await _check_may_read(client, saga_id, scope)
-            return (await read_saga(client, saga_id)).as_report()
-
-    async def _report_of_thread(
-        self, thread: GraphThread | None, scope: Scope | UnsetScope, caller: WaitingCaller
-    ) -> SagaReport | None:
-        if thread is None:
-            raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
-        origin = await thread.origin(caller)
-        saga_id = origin and (origin.saga_ref.finishes or origin.saga_ref.saga)
-        if not saga_id:
-            return None
-        client = await self._running_engine().client()
-        try:
-            with unreachable_means("Try again"):
-                await _check_may_read(client, saga_id, scope)
-                return (await read_saga(client, saga_id)).as_report()
-        except SagaNotFound:
-            # A run has its id from the start, but its saga begins only with the first effect.
-            return None
 
     def _running_engine(self) -> ApplicationEngine:
         """Return this object's engine. At the first use, and after ``close``, share an equal engine or start one."""
@@ -774,45 +691,7 @@ class Countermand:
         engine = _engines.acquire(self, key, parts, start)
         self._engine = engine
 
-        # The engine runs the undos of all objects that share it. Each run of a Streamlit script has new variables with
-        # the same names, so the newest of a name counts.
-        listed = (*engine.activities.listed, *self.activities.listed)
-        engine.activities.listed = tuple({recorded_name_of(each): each for each in listed}.values())
-        if engine.activities is not self.activities:
-            engine.activities.registry.merge(self.activities.registry)
+        engine.adopt(self.activities)
         self.activities = engine.activities
         self.tools = engine.tools
         return engine
-
-
-async def _check_may_read(client: Client, saga_id: str, scope: Scope | UnsetScope) -> None:
-    """Raise ``SagaNotFound`` for a saga outside a scope, in the same words as for one that does not exist."""
-    if scope is UNSET_SCOPE:
-        return
-    check_scope(scope)
-    if not await may_read_saga(client, saga_id, scope):
-        raise SagaNotFound(f"saga {saga_id!r} does not exist for {scope}")
-
-
-def _actor(by: str, scope: Scope | UnsetScope) -> str:
-    """Name the person who revokes, for the audit log. Raises ``ValueError`` for a scope that names no user."""
-    if scope is not UNSET_SCOPE:
-        check_scope(scope)
-    role = "customer" if isinstance(scope, Principal) else "operator"
-    try:
-        return f"{role}:{stored_name(checked_account_id(by))}"
-    except ValueError as error:
-        raise ValueError(f"by is {by!r}: {error}") from None
-
-
-def _report_in(result: object) -> SagaReport | None:
-    """The report that a wrapped graph has attached to its result."""
-    # With ``version="v2"``, LangGraph returns an object that has the state as its ``value``.
-    state = getattr(result, "value", result)
-    if not isinstance(state, RunResult) or not hasattr(state, "report"):
-        raise TypeError(
-            f"this {type(result).__name__} is neither the result of a run with a saga of its own, nor the last state "
-            "of a stream that has ended: use report(graph, config), or the report of "
-            "'with sagas.transaction() as saga:'"
-        )
-    return state.report

@@ -45,6 +45,7 @@ from countermand.saga.recovery.send import first_round
 from countermand.settings import Queues, Settings, rates_in
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
+from countermand.tools.adapters.call_context import recorded_name_of
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_host import HostedGraph
@@ -182,6 +183,14 @@ class ApplicationEngine(TransactionEngine):
     def running(self) -> bool:
         """False once it is closed, and in a forked process."""
         return self._pid == os.getpid() and not self._stop.is_set()
+
+    def adopt(self, activities: ToolActivities) -> None:
+        """Also run the undos of another ``Countermand`` that shares this engine."""
+        # Each run of a Streamlit script has new variables with the same names, so the newest of a name counts.
+        listed = (*self.activities.listed, *activities.listed)
+        self.activities.listed = tuple({recorded_name_of(each): each for each in listed}.values())
+        if activities is not self.activities:
+            self.activities.registry.merge(activities.registry)
 
     def check_not_forked(self) -> None:
         """Raise ``ForkedAfterConnect`` in a process that was forked after the engine had connected."""
