@@ -156,10 +156,11 @@ async def measure_near(connection: RedisConnection, kib: int, count: int) -> Row
     context = conversation(kib)
     await cache.put(context.ref, context)
     ref = context.ref
-    row = await measure("near get", kib, 1, count, lambda: cache.get(ref))
-    if cache.counters().hits_redis:
+    # Without its copy in Redis, only the near cache can answer.
+    await cache.erase(context.session)
+    if await cache.get(ref) is None:
         raise RuntimeError("the near cache missed")
-    return row
+    return await measure("near get", kib, 1, count, lambda: cache.get(ref))
 
 
 async def empty() -> None:

@@ -74,11 +74,7 @@ class ConnectionStatus(FrozenModel):
 
 
 class RedisUnavailable(Exception):
-    """Redis was too slow, unreachable, or refused the command. ``circuit_open``: the command was not sent."""
-
-    def __init__(self, message: str, *, circuit_open: bool = False) -> None:
-        super().__init__(message)
-        self.circuit_open = circuit_open
+    """Redis was too slow, unreachable, skipped, or refused the command."""
 
 
 class RedisConnection:
@@ -180,7 +176,7 @@ class RedisConnection:
             return
         if asyncio.get_running_loop().time() >= self._next_probe:
             self._start_probe()
-        raise RedisUnavailable("Redis is skipped until a probe succeeds", circuit_open=True)
+        raise RedisUnavailable("Redis is skipped until a probe succeeds")
 
     async def _timed[ResultT](self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
         """Await a command for at most ``seconds``, and count its success or failure for the circuit breaker."""

@@ -8,19 +8,16 @@ The cache holds three values per session: the conversation (``SessionContext``),
 turn (``CachedCheckpoint``), and what tools and MCP clients store (``SessionFacts``).
 """
 
-from collections import Counter
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Literal, Self
+from dataclasses import dataclass
+from typing import Self
 
 from cachetools import LRUCache
 from pydantic import ValidationError
 
 from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.values import (
-    CacheCounters,
     CachedCheckpoint,
     ContextRef,
     SessionContext,
@@ -33,12 +30,6 @@ from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, Un
 FACTS_TTL = 60.0
 """Seconds that facts are cached, read or not: the longest that an update made while Redis was down can go unseen."""
 
-
-CounterName = Literal[
-    "hits_near", "hits_redis", "misses_absent", "misses_version", "misses_digest", "misses_unavailable",
-    "poisoned", "puts", "conflicts", "puts_unavailable", "too_large", "circuit_open",
-]  # fmt: skip
-"""The fields of ``CacheCounters``."""
 
 # A stored value is "<version>\n" for the Lua script, and then the canonical JSON in an envelope.
 _HEADER_BYTES = 17
@@ -71,7 +62,7 @@ because its value comes from the source of truth.
 
 
 class ContextCache:
-    """A tenant's contexts, checkpoints and facts, for all workers. A Redis failure is a counted miss, not an error.
+    """A tenant's contexts, checkpoints and facts, for all workers. A Redis failure is a miss, not an error.
 
     Args:
         connection: The connection to Redis.
@@ -93,35 +84,22 @@ class ContextCache:
         self.tenant = checked_account_id(tenant)
         # This maps digests to canonical JSON. It keeps bytes and not objects, which a caller could modify.
         self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
-        self._counts = Counter[CounterName]()
         envelope = envelope or EnvelopeCodec(cipher=connection.cipher)
-        store = partial(VersionedStore, connection, tenant=tenant, envelope=envelope, counts=self._counts)
-        self._contexts: VersionedStore[SessionContext] = store(SessionContext, "ctx", ttl=ttl, refresh_ttl=True)
-        self._checkpoints: VersionedStore[CachedCheckpoint] = store(
-            CachedCheckpoint, "checkpoint", ttl=ttl, refresh_ttl=True
-        )
+        self._contexts = VersionedStore(connection, envelope, SessionContext, "ctx", ttl, refresh_ttl=True)
+        self._checkpoints = VersionedStore(connection, envelope, CachedCheckpoint, "checkpoint", ttl, refresh_ttl=True)
         # No reader knows the digest of the newest facts, so only their expiry ends an outdated copy.
-        self._facts: VersionedStore[SessionFacts] = store(SessionFacts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
+        self._facts = VersionedStore(connection, envelope, SessionFacts, "facts", FACTS_TTL, refresh_ttl=False)
 
     def for_tenant(self, tenant: str) -> Self:
-        """The cache of another tenant, with the same connection, memory and counters."""
-        if tenant == self.tenant:
-            return self
+        """The cache of another tenant, with the same connection and memory."""
         cache = copy(self)
         cache.tenant = checked_account_id(tenant)
-        cache._contexts = replace(self._contexts, tenant=tenant)  # noqa: SLF001 - of this class
-        cache._checkpoints = replace(self._checkpoints, tenant=tenant)  # noqa: SLF001
-        cache._facts = replace(self._facts, tenant=tenant)  # noqa: SLF001
         return cache
 
     async def erase(self, session: str) -> None:
         """Delete a session's context, checkpoint and facts from Redis. Raises ``RedisUnavailable``."""
         for store in (self._contexts, self._checkpoints, self._facts):
-            await store.remove(session)
-
-    def counters(self) -> CacheCounters:
-        """The counters since the start."""
-        return CacheCounters.model_validate(self._counts)
+            await store.remove(self.tenant, session)
 
     async def get(self, ref: ContextRef) -> SessionContext | None:
         """Exactly the context that ``ref`` names, or None: then read it from the database."""
@@ -131,17 +109,16 @@ class ContextCache:
             # All tenants and sessions share the near cache, so knowing a digest must not be enough to read a context.
             is_own = context.tenant == self.tenant and context.session == ref.session
             if is_own and context.version == ref.version:
-                self._counts["hits_near"] += 1
                 return context
-
-        stored = await self._contexts.read(ref.session, version=ref.version, digest=ref.digest)
-        if stored is not None:
-            self._keep_near(stored.digest, stored.canonical)
+        stored = await self._contexts.read(self.tenant, ref.session)
+        if stored is None or stored.ref != ref:
+            return None
+        self._keep_near(stored.digest, stored.canonical)
         return stored
 
     async def latest(self, session: str) -> SessionContext | None:
         """The session's context in Redis, possibly a turn behind the database. For readers, not for turns."""
-        return await self._contexts.read(session)
+        return await self._contexts.read(self.tenant, session)
 
     async def put(self, ref: ContextRef, context: SessionContext) -> bool:
         """Store a context unless Redis has a newer version. Returns whether it was stored.
@@ -157,7 +134,8 @@ class ContextCache:
 
     async def checkpoint(self, session: str, digest: str) -> CachedCheckpoint | None:
         """Exactly the checkpoint that a session names by its digest, or None: then read it from the database."""
-        return await self._checkpoints.read(session, digest=digest)
+        stored = await self._checkpoints.read(self.tenant, session)
+        return stored if stored and stored.digest == digest else None
 
     async def put_checkpoint(self, checkpoint: CachedCheckpoint) -> bool:
         """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
@@ -166,7 +144,7 @@ class ContextCache:
 
     async def facts(self, session: str) -> SessionFacts | None:
         """A session's facts in Redis, possibly a minute behind the workflow. If None, read them from the workflow."""
-        return await self._facts.read(session)
+        return await self._facts.read(self.tenant, session)
 
     async def put_facts(self, facts: SessionFacts) -> bool:
         """Store facts unless Redis has newer ones. Returns whether they were stored.
@@ -192,104 +170,69 @@ class ContextCache:
 
 @dataclass(frozen=True)
 class VersionedStore[ValueT: VersionedValue]:
-    """Values of one kind and one tenant. A Redis failure is a counted miss, never an exception.
+    """The values of one kind. A Redis failure is a miss, never an exception.
 
     Args:
         connection: The connection to Redis.
+        envelope: Compression, encryption and size limit.
         model: The model of the values.
         kind: The kind's part of every key.
-        tenant: The tenant, part of every key and value.
         ttl: Seconds until a value expires.
         refresh_ttl: Whether reading restarts the ``ttl``.
-        envelope: Compression, encryption and size limit.
-        counts: The counters to update.
     """
 
     connection: RedisConnection
+    envelope: EnvelopeCodec
     model: type[ValueT]
     kind: str
-    tenant: str
     ttl: float
     refresh_ttl: bool
-    envelope: EnvelopeCodec
-    counts: Counter[CounterName]
 
     async def write(self, value: ValueT) -> bool:
         """Store a value unless it is too large, or Redis has a newer version. Returns whether it was stored."""
         if len(value.canonical) > self.envelope.max_bytes:
-            self.counts["too_large"] += 1
             return False
-
-        sealed = self.envelope.seal(value.canonical, self._location(value.session, value.version))
+        sealed = self.envelope.seal(value.canonical, self._location(value.tenant, value.session, value.version))
         arguments = [value.version, sealed, int(self.ttl * 1000)]
         try:
-            stored = await self.connection.script(_WRITE, self._key(value.session), arguments)
-        except RedisUnavailable as error:
-            self._count_unavailable("puts_unavailable", error)
+            return bool(await self.connection.script(_WRITE, self._key(value.tenant, value.session), arguments))
+        except RedisUnavailable:
             return False
-        self.counts["puts" if stored else "conflicts"] += 1
-        return bool(stored)
 
-    async def read(self, session: str, *, version: int | None = None, digest: str | None = None) -> ValueT | None:
-        """The value in Redis, unless it differs from a given ``version`` or ``digest``. Counts the hit or the miss."""
-        stored = await self._fetch(session)
-        if stored is None:
-            return None
-        if version not in {None, stored.version}:
-            self.counts["misses_version"] += 1
-            return None
-        if digest not in {None, stored.digest}:
-            self.counts["misses_digest"] += 1
-            return None
-        self.counts["hits_redis"] += 1
-        return stored
-
-    async def _fetch(self, session: str) -> ValueT | None:
-        """The value in Redis, or None, which counts as a miss."""
+    async def read(self, tenant: str, session: str) -> ValueT | None:
+        """The value in Redis; None if there is no valid one."""
         new_ttl_ms = int(self.ttl * 1000) if self.refresh_ttl else 0
         arguments = [self.envelope.max_stored_bytes, new_ttl_ms]
         try:
-            reply = await self.connection.script(_READ, self._key(session), arguments)
-        except RedisUnavailable as error:
-            self._count_unavailable("misses_unavailable", error)
+            reply = await self.connection.script(_READ, self._key(tenant, session), arguments)
+        except RedisUnavailable:
             return None
-        if reply is None:
-            self.counts["misses_absent"] += 1
+        if not isinstance(reply, bytes):
             return None
-
         try:
-            return self._decode(session, reply)
+            return self._decode(tenant, session, reply)
         except UndecodableValue, ValidationError:
-            self.counts["poisoned"] += 1
             # If the invalid value claims a high version, it would keep every valid value from being written.
             with suppress(RedisUnavailable):
-                await self.remove(session)
+                await self.remove(tenant, session)
             return None
 
-    def _count_unavailable(self, counter: CounterName, error: RedisUnavailable) -> None:
-        self.counts[counter] += 1
-        if error.circuit_open:
-            self.counts["circuit_open"] += 1
-
-    def _decode(self, session: str, value: object) -> ValueT:
-        """Decrypt and parse a reply of ``_READ``. Anyone with access to Redis may have written the value."""
-        if not isinstance(value, bytes):
-            raise UndecodableValue("too large or not a string; the script removed it")
-        version, newline, body = value.partition(b"\n")
-        has_version = newline and len(version) < _HEADER_BYTES and version.isdigit()
-        if not has_version:
+    def _decode(self, tenant: str, session: str, stored: bytes) -> ValueT:
+        """Decrypt and parse a value. Anyone with access to Redis may have written it."""
+        version, _, body = stored.partition(b"\n")
+        if len(version) >= _HEADER_BYTES or not version.isdigit():
             raise UndecodableValue("no version")
-        canonical = self.envelope.open(body, self._location(session, int(version)))
+        canonical = self.envelope.open(body, self._location(tenant, session, int(version)))
         return self.model.from_canonical(canonical)
 
-    async def remove(self, session: str) -> None:
+    async def remove(self, tenant: str, session: str) -> None:
         """Delete a value. Raises ``RedisUnavailable``."""
-        await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
+        await self.connection.run(lambda: self.connection.redis.unlink(self._key(tenant, session)))
 
-    def _location(self, session: str, version: int) -> StorageLocation:
+    def _location(self, tenant: str, session: str, version: int) -> StorageLocation:
         """Bind a value to its tenant, kind, session and version, so that a copy elsewhere is rejected."""
-        return StorageLocation(self.tenant, self.kind, (session, version))
+        return StorageLocation(tenant, self.kind, (session, version))
 
-    def _key(self, session: str) -> str:
+    def _key(self, tenant: str, session: str) -> str:
         # The braces are a hash tag: a Redis cluster keeps all keys of one session on one node.
-        return f"cm:{{{stored_name(self.tenant)}/{session}}}:{self.kind}"
+        return f"cm:{{{stored_name(tenant)}/{session}}}:{self.kind}"

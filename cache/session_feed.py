@@ -1,7 +1,7 @@
 """The session feed: step events and streamed tokens on a Redis Stream. Best effort: nothing depends on it."""
 
 import re
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Iterator
 from copy import copy
 from functools import partial
 from typing import Self, cast
@@ -134,14 +134,12 @@ class SessionFeed:
         command = self._connection.redis.xread({self._key(session): after}, count=count, block=block)
         return cast("Awaitable[_Reply]", command)
 
-    def _entries(self, session: str, reply: _Reply) -> list[tuple[str, FeedEvent | None]]:
+    def _entries(self, session: str, reply: _Reply) -> Iterator[tuple[str, FeedEvent | None]]:
         """The entries with their ids. An undecodable entry is None, so that readers can skip it."""
-        decoded: list[tuple[str, FeedEvent | None]] = []
         for _stream, entries in reply:
             for raw_id, fields in entries:
                 id_ = raw_id.decode()
-                decoded.append((id_, self._decode(session, id_, fields.get(_FIELD))))
-        return decoded
+                yield id_, self._decode(session, id_, fields.get(_FIELD))
 
     def _decode(self, session: str, id_: str, sealed: bytes | None) -> FeedEvent | None:
         try:

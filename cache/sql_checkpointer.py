@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequenc
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Self, override
 
@@ -425,8 +425,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
 
     def delete_threads(self, threads: Sequence[str]) -> None:
         """Erase threads, also from SQLite's write-ahead log."""
-        for first in range(0, len(threads), _DELETE_BATCH_SIZE):
-            batch = threads[first : first + _DELETE_BATCH_SIZE]
+        for batch in batched(threads, _DELETE_BATCH_SIZE, strict=False):
             with self._writing() as connection:
                 for table in (_WriteRow, _CheckpointRow):
                     connection.execute(delete(table).where(table.thread.in_(batch)))

@@ -137,20 +137,3 @@ class FeedDisconnected(FrozenModel):
     """The feed became unavailable. Query the workflow, or resume later after the event id ``after``."""
 
     after: str
-
-
-class CacheCounters(FrozenModel):
-    """Counters since the start. Every get counts as one hit or one miss."""
-
-    hits_near: int = 0
-    hits_redis: int = 0
-    misses_absent: int = 0
-    misses_version: int = Field(default=0, description="A valid value of another version.")
-    misses_digest: int = Field(default=0, description="A valid value of the same version with another digest.")
-    misses_unavailable: int = Field(default=0, description="Redis timed out, refused, or was skipped.")
-    poisoned: int = Field(default=0, description="Values with a wrong digest, model or size; a miss, and removed.")
-    puts: int = 0
-    conflicts: int = Field(default=0, description="Puts that found a newer version.")
-    puts_unavailable: int = 0
-    too_large: int = Field(default=0, description="Puts over the size limit, which are not sent.")
-    circuit_open: int = Field(default=0, description="Gets and puts that skipped Redis because the circuit was open.")

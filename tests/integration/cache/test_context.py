@@ -4,7 +4,6 @@ from redis.asyncio import Redis
 
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import CacheCounters
 from countermand.saga.storage.envelope import EnvelopeCodec
 from tests.support.contexts import KEY, context
 
@@ -15,7 +14,6 @@ async def test_a_context_stored_by_one_worker_is_read_by_another(
     base = context()
     assert await cache.put(base.ref, base)
     assert await other_worker.get(base.ref) == base
-    assert other_worker.counters() == CacheCounters(hits_redis=1)
 
 
 async def test_the_second_get_comes_from_the_near_cache(
@@ -26,7 +24,6 @@ async def test_the_second_get_comes_from_the_near_cache(
     await other_worker.get(base.ref)
     await raw.flushall()
     assert await other_worker.get(base.ref) == base
-    assert other_worker.counters() == CacheCounters(hits_redis=1, hits_near=1)
 
 
 async def test_a_caller_cannot_modify_the_near_cache(cache: ContextCache) -> None:
@@ -42,7 +39,6 @@ async def test_a_near_value_does_not_match_another_sessions_ref(cache: ContextCa
     base = context()
     await cache.put(base.ref, base)
     assert await cache.get(base.ref.model_copy(update={"session": "s2"})) is None
-    assert cache.counters() == CacheCounters(puts=1, misses_absent=1)
 
 
 async def test_the_near_cache_evicts_the_least_recently_used_context(connection: RedisConnection, raw: Redis) -> None:
@@ -65,13 +61,10 @@ async def test_alternating_workers_see_each_others_turns(cache: ContextCache, ot
         turn = context(version)
         await workers[version % 2].put(turn.ref, turn)
         assert await workers[(version + 1) % 2].get(turn.ref) == turn
-    assert cache.counters() == CacheCounters(puts=5, hits_redis=5)
-    assert other_worker.counters() == CacheCounters(puts=5, hits_redis=5)
 
 
 async def test_an_absent_context_is_a_miss(cache: ContextCache) -> None:
     assert await cache.get(context().ref) is None
-    assert cache.counters() == CacheCounters(misses_absent=1)
 
 
 async def test_another_version_is_a_miss(cache: ContextCache, other_worker: ContextCache) -> None:
@@ -79,14 +72,12 @@ async def test_another_version_is_a_miss(cache: ContextCache, other_worker: Cont
     await cache.put(newer.ref, newer)
     assert await other_worker.get(context(1).ref) is None
     assert await other_worker.get(context(3).ref) is None
-    assert other_worker.counters() == CacheCounters(misses_version=2)
 
 
 async def test_an_older_version_does_not_replace_a_newer(cache: ContextCache, other_worker: ContextCache) -> None:
     newer, older = context(10), context(9)
     await cache.put(newer.ref, newer)
     assert not await other_worker.put(older.ref, older)
-    assert other_worker.counters() == CacheCounters(conflicts=1)
     assert await cache.latest("s1") == newer
 
 
@@ -99,7 +90,6 @@ async def test_at_an_equal_version_the_digest_of_the_ref_wins(
 
     third = ContextCache(connection)
     assert await third.get(accepted.ref) is None
-    assert third.counters() == CacheCounters(misses_digest=1)
     assert await third.put(accepted.ref, accepted)
     assert await ContextCache(connection).get(accepted.ref) == accepted
 
@@ -117,7 +107,6 @@ async def test_no_stale_write_replaces_a_newer_context(
         for old in stale:
             assert not await other_worker.put(old.ref, old)
         assert await cache.latest("s1") == fresh
-    assert other_worker.counters() == CacheCounters(conflicts=100 * rounds)
 
 
 async def test_a_ref_that_does_not_match_its_context_is_refused(cache: ContextCache) -> None:
@@ -157,7 +146,6 @@ async def test_a_context_over_the_limit_is_not_sent(connection: RedisConnection,
     cache = ContextCache(connection, envelope=EnvelopeCodec(max_bytes=1000))
     large = context(text="x" * 1000)
     assert not await cache.put(large.ref, large)
-    assert cache.counters() == CacheCounters(too_large=1)
     assert await raw.dbsize() == 0
 
 
@@ -187,4 +175,3 @@ async def test_a_value_encrypted_with_another_key_is_a_miss(connection: RedisCon
     await ContextCache(connection, envelope=EnvelopeCodec(cipher=Fernet(Fernet.generate_key()))).put(base.ref, base)
     other = ContextCache(connection, envelope=EnvelopeCodec(cipher=Fernet(Fernet.generate_key())))
     assert await other.get(base.ref) is None
-    assert other.counters() == CacheCounters(poisoned=1)

@@ -10,7 +10,7 @@ from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.values import CacheCounters, PutFactRequest, SessionFact, SessionFacts
+from countermand.cache.values import PutFactRequest, SessionFact, SessionFacts
 from countermand.saga.model.types import JsonObject
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import RedisServer
@@ -45,7 +45,6 @@ async def call(mcp: Mcp, tool: str, **arguments: object) -> JsonObject:
 async def test_facts_stored_by_one_worker_are_read_by_another(cache: ContextCache, other_worker: ContextCache) -> None:
     assert await cache.put_facts(facts())
     assert await other_worker.facts("s1") == facts()
-    assert other_worker.counters() == CacheCounters(hits_redis=1)
 
 
 async def test_older_facts_do_not_replace_newer(cache: ContextCache, other_worker: ContextCache) -> None:
@@ -81,7 +80,7 @@ async def test_facts_that_were_tampered_with_are_not_read(cache: ContextCache, r
     assert isinstance(stored, bytes)
     await raw.set(KEY, stored[:-20] + bytes(20))
     assert await cache.facts("s1") is None
-    assert cache.counters().poisoned == 1
+    assert await raw.exists(KEY) == 0
 
 
 async def test_mcp_reads_facts_from_the_cache_and_from_the_workflow_when_redis_lost_them(

@@ -1,4 +1,4 @@
-"""A flushed, hung, killed or restarted Redis costs time and no data, and the counters show it."""
+"""A flushed, hung, killed or restarted Redis costs time and no data."""
 
 import asyncio
 import time
@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.values import CacheCounters, ContextRef, FeedDisconnected
+from countermand.cache.values import ContextRef, FeedDisconnected
 from countermand.testing.servers import until
 from tests.support.contexts import KEY, context
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -33,7 +33,6 @@ async def test_a_flushed_redis_is_refilled(cache: ContextCache, other_worker: Co
     await raw.script_flush()
     assert await other_worker.get(GOOD.ref) is None
     assert await other_worker.put(GOOD.ref, GOOD)
-    assert other_worker.counters() == CacheCounters(misses_absent=1, puts=1)
 
 
 async def test_a_hung_redis_delays_all_turns_together_by_two_budgets(valkey: RedisServer) -> None:
@@ -44,9 +43,6 @@ async def test_a_hung_redis_delays_all_turns_together_by_two_budgets(valkey: Red
         for _ in range(20):
             await turn(cache, feed, GOOD.ref)
         took = time.perf_counter() - start
-    counters = cache.counters()
-    assert counters.misses_unavailable == counters.puts_unavailable == 20
-    assert counters.circuit_open >= 36
     assert connection.status.opened == 1
     assert took < 10 * SLOW.budget
     # What docs/concepts/context-cache.md promises.
@@ -58,9 +54,9 @@ async def test_many_callers_at_once_do_not_queue_behind_a_hung_redis(valkey: Red
         cache = ContextCache(connection)
         valkey.hang()
         start = time.perf_counter()
-        await asyncio.gather(*(cache.get(GOOD.ref) for _ in range(100)))
+        found = await asyncio.gather(*(cache.get(GOOD.ref) for _ in range(100)))
         took = time.perf_counter() - start
-    assert cache.counters().misses_unavailable == 100
+    assert found == [None] * 100
     # In a queue, each of the 8 connections would spend 12 budgets.
     assert took < 6 * SLOW.budget
 
@@ -85,7 +81,6 @@ async def test_the_near_cache_serves_while_redis_hangs(valkey: RedisServer) -> N
         await cache.put(GOOD.ref, GOOD)
         valkey.hang()
         assert await cache.get(GOOD.ref) == GOOD
-        assert cache.counters() == CacheCounters(puts=1, hits_near=1)
 
 
 @pytest.mark.smoke
@@ -99,7 +94,6 @@ async def test_a_killed_redis_is_a_miss_and_a_restarted_one_is_used(valkey: Redi
         assert not await cache.put(GOOD.ref, GOOD)
         assert await feed.append("s1", "token", {}) is None
         assert await feed.read("s1") == FeedDisconnected(after="0")
-        assert cache.counters() == CacheCounters(puts=1, misses_unavailable=1, puts_unavailable=1, circuit_open=1)
         assert connection.status.circuit == "open"
 
         valkey.start()
@@ -126,7 +120,6 @@ async def test_a_redis_without_memory_does_not_open_the_circuit(valkey: RedisSer
         await admin.config_set("maxmemory", "1")
         assert not await cache.put(GOOD.ref, GOOD)
         assert await SessionFeed(connection).append("s1", "token", {}) is None
-        assert cache.counters() == CacheCounters(puts_unavailable=1)
         assert connection.status.circuit == "closed"
         assert "maxmemory" in (connection.status.last_error or "")
 
@@ -137,4 +130,3 @@ async def test_a_poisoned_value_that_cannot_be_removed_is_still_a_miss(valkey: R
         await admin.set(KEY, b"poison")
         await admin.acl_setuser("default", enabled=True, commands=["-unlink"])
         assert await cache.get(GOOD.ref) is None
-        assert cache.counters() == CacheCounters(poisoned=1)

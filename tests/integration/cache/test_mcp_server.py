@@ -6,12 +6,12 @@ from fastmcp import Client
 from fastmcp.client.client import CallToolResult
 from fastmcp.client.transports import FastMCPTransport
 from fastmcp.exceptions import McpError, ToolError
+from redis.asyncio import Redis
 
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.values import CacheCounters
 from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
 from tests.support.mcp.sessions import SAGA, Sessions
@@ -75,7 +75,6 @@ async def test_without_redis_a_context_is_read_from_the_database(valkey: RedisSe
             answer = await call(mcp, "get_context", session="s1")
             assert (answer["source"], answer["digest"]) == ("database", context(3).digest)
             assert await call(mcp, "read_feed", session="s1") == {"available": False, "after": "0", "events": []}
-        assert cache.counters() == CacheCounters(misses_unavailable=1, puts_unavailable=1, circuit_open=1)
 
 
 @pytest.mark.parametrize("session", ["nobody", "foreign"])
@@ -144,11 +143,11 @@ async def test_saga_status_returns_the_sagas_report(mcp: Mcp) -> None:
     ],
 )
 async def test_invalid_arguments_are_refused_by_field_without_any_effect(
-    mcp: Mcp, cache: ContextCache, tool: str, arguments: dict[str, object], field: str
+    mcp: Mcp, raw: Redis, tool: str, arguments: dict[str, object], field: str
 ) -> None:
     result = await refused(mcp, tool, **arguments)
     assert field in result.content[0].model_dump()["text"]
-    assert cache.counters() == CacheCounters()
+    assert await raw.dbsize() == 0
 
 
 async def test_only_put_fact_changes_anything(mcp: Mcp) -> None:

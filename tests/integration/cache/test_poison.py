@@ -1,4 +1,4 @@
-"""Invalid values in Redis: each is a counted miss, and a valid value replaces it."""
+"""Invalid values in Redis: each is a miss, and a valid value replaces it."""
 
 import pickle
 
@@ -7,7 +7,6 @@ from redis.asyncio import Redis
 
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import CacheCounters
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation
 from tests.support.contexts import KEY, context
 
@@ -51,7 +50,6 @@ async def test_a_poisoned_value_is_a_miss_and_can_be_replaced(
 ) -> None:
     await raw.set(KEY, value)
     assert await cache.get(GOOD.ref) is None
-    assert cache.counters() == CacheCounters(poisoned=1)
     assert await cache.put(GOOD.ref, GOOD)
     assert await other_worker.get(GOOD.ref) == GOOD
 
@@ -67,14 +65,12 @@ async def test_an_oversized_value_is_removed_without_being_transferred(cache: Co
     before = (await raw.info("stats"))["total_net_output_bytes"]
     assert await cache.get(GOOD.ref) is None
     assert (await raw.info("stats"))["total_net_output_bytes"] - before < MIB
-    assert cache.counters() == CacheCounters(poisoned=1)
     assert await raw.exists(KEY) == 0
 
 
 async def test_a_key_of_another_type_is_a_miss_and_can_be_replaced(cache: ContextCache, raw: Redis) -> None:
     await raw.rpush(KEY, "a", "b")
     assert await cache.get(GOOD.ref) is None
-    assert cache.counters() == CacheCounters(poisoned=1)
     assert await cache.put(GOOD.ref, GOOD)
 
 
@@ -91,4 +87,3 @@ async def test_a_value_over_the_readers_size_limit_is_a_miss(connection: RedisCo
     await ContextCache(connection).put(large.ref, large)
     small = ContextCache(connection, envelope=EnvelopeCodec(max_bytes=2000))
     assert await small.get(large.ref) is None
-    assert small.counters() == CacheCounters(poisoned=1)

@@ -11,7 +11,7 @@ from redis.asyncio import Redis
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.values import CacheCounters, FeedEvent
+from countermand.cache.values import FeedEvent
 from countermand.testing.servers import until
 from tests.support.contexts import context
 from tests.support.servers.certificates import write_certificate
@@ -38,7 +38,6 @@ async def check_cache_and_feed(connection: RedisConnection, session: str = "s1")
     assert await ContextCache(connection).put(base.ref, base)
     reader = ContextCache(connection)
     assert await reader.get(base.ref) == base
-    assert reader.counters() == CacheCounters(hits_redis=1)
     feed = SessionFeed(connection)
     id_ = await feed.append(session, "step", {"n": 1})
     event = FeedEvent(id=id_ or "", kind="step", data={"n": 1})

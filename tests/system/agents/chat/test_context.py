@@ -51,13 +51,11 @@ async def test_a_turn_reads_the_context_that_the_previous_turn_cached(
     async with worker(temporal_local, world, valkey.url, "shared-one") as one:
         talk = one.env.chat(model="stub:cashier", graph=PARTIAL_ORDERS)
         await talk.say(ORDER)
-        before = one.cache.counters()
+        one.cache.hits.clear()
         placed = await talk.say("yes")
-        after = one.cache.counters()
 
     assert placed.saga.state is SagaState.COMMITTED
-    assert after.hits_near > before.hits_near
-    assert after.misses_absent == before.misses_absent
+    assert set(one.cache.hits) == {True}
 
 
 async def test_a_worker_reads_the_context_that_another_worker_cached(
@@ -71,11 +69,9 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
         second.env.serve(PARTIAL_ORDERS)
         # Its checkpointer is empty, so the conversation can come only from Redis.
         placed = await Talk(replace(talk.chat, client=second.env.client)).say("yes")
-        counters = second.cache.counters()
 
     assert placed.saga.state is SagaState.COMMITTED
-    assert counters.hits_redis >= 1
-    assert counters.misses_absent == counters.misses_digest == 0
+    assert set(second.cache.hits) == {True}
     assert await active_kinds(first.env) == ["payment"]
 
 
@@ -142,9 +138,8 @@ async def test_a_shortened_conversation_is_still_found_in_the_cache(
         for turn in range(turns):
             await talk.say(f"{turn} {'x' * (MAX_TEXT - 10)}")
         context = await settled_context(shared.env.client, talk.chat.session)
-        counters = shared.cache.counters()
 
     assert len(context.messages) < 1 + 2 * turns
     # Each turn but the first reads its context.
-    assert counters.hits_near >= turns - 1
-    assert counters.misses_absent == counters.misses_digest == counters.misses_version == 0
+    assert len(shared.cache.hits) >= turns - 1
+    assert all(shared.cache.hits)
