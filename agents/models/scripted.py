@@ -404,7 +404,7 @@ def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[
     """Return the value that a reference names, or its default if the conversation has no such value."""
     try:
         return _look_up(where, reference, messages)
-    except ScriptMismatch, json.JSONDecodeError:
+    except ScriptMismatch:
         # The result or its field is missing, or the tool has returned plain text.
         if reference["default"] is None:
             raise
@@ -423,8 +423,11 @@ def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessag
     if not 0 <= at < len(results):
         raise ScriptMismatch(f"{where}: expected a result for {reference[0]}, got {len(results)} results of {tool}")
 
-    # The result of a repeated call ends with a note for the model, which is not JSON.
-    value: JsonValue = json.loads(results[at].removesuffix(ALREADY_DONE))
+    try:
+        # The result of a repeated call ends with a note for the model, which is not JSON.
+        value: JsonValue = json.loads(results[at].removesuffix(ALREADY_DONE))
+    except json.JSONDecodeError:
+        raise ScriptMismatch(f"{where}: expected JSON for {reference[0]}, got {results[at][:200]!r}") from None
     for name in reference["path"].removeprefix(".").split("."):
         # A path names a list's items by their index, as in ``.orders.0``.
         if isinstance(value, list):

@@ -131,6 +131,13 @@ def test_a_missing_field_of_a_result_is_named() -> None:
         model(BYE, step).invoke(asked(("quote", '{"id": "q1"}')))
 
 
+def test_a_reference_into_a_plain_text_is_a_mismatch() -> None:
+    step = ScriptStep(calls=(ScriptCall(tool="pay", args={"id": "{{quote.id}}"}),))
+
+    with pytest.raises(ScriptMismatch, match=r"step 2: expected JSON for \{\{quote.id\}\}, got 'ten euros'"):
+        model(BYE, step).invoke(asked(("quote", "ten euros")))
+
+
 def test_a_run_that_is_longer_than_its_script_fails() -> None:
     with pytest.raises(ScriptMismatch, match="step 2: expected no more model calls, the script has 1 steps"):
         model(BYE).invoke([HumanMessage("hi"), AIMessage("It is reserved."), HumanMessage("and now?")])
