@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pydantic import ValidationError
-from pydantic_core import PydanticUndefined
 from redis.asyncio import RedisCluster
 from redis.exceptions import NoPermissionError
 from temporalio.api.common.v1 import Payload
@@ -70,7 +69,7 @@ class EnvironmentVariable(FrozenModel):
     purpose: str
 
 
-_NOT_SETTINGS = {
+NOT_SETTINGS = {
     "PAYLOAD_KEY": EnvironmentVariable(
         default="the state folder's `payload.key`",
         purpose="Keys that encrypt what Temporal and Redis store, the newest first.",
@@ -109,27 +108,8 @@ _NOT_SETTINGS = {
 """The variables that are not fields of ``Settings``: secrets, and values read where no settings are available."""
 
 
-def _variables() -> dict[str, EnvironmentVariable]:
-    """Describe the variable of each field of ``Settings``, followed by the variables that are not settings."""
-    by_name: dict[str, EnvironmentVariable] = {}
-    for name, field in Settings.model_fields.items():
-        if name == "state_folder":
-            # This default is computed on each machine.
-            default = "$XDG_STATE_HOME/countermand"
-        elif field.default in {None, PydanticUndefined}:
-            default = ""
-        else:
-            default = str(field.default)
-        as_code = f"`{default}`" if default else ""
-        by_name[PREFIX + name.upper()] = EnvironmentVariable(default=as_code, purpose=field.description or "")
-
-    for name, variable in _NOT_SETTINGS.items():
-        by_name[PREFIX + name] = variable
-    return by_name
-
-
-VARIABLES = _variables()
-"""All variables by name."""
+VARIABLES = [PREFIX + name.upper() for name in (*Settings.model_fields, *NOT_SETTINGS)]
+"""The names of all variables."""
 
 
 def unknown_variables() -> tuple[str, ...]:

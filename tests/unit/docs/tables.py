@@ -21,13 +21,14 @@ from itertools import chain
 from pathlib import Path
 
 from pydantic import BaseModel
+from pydantic_core import PydanticUndefined
 
 import countermand
 from countermand import Countermand
 from countermand.agents.langgraph.options import NESTING, OptionNestingRule, TransactionOptions
-from countermand.runtime.doctor.facts import VARIABLES
+from countermand.runtime.doctor.facts import NOT_SETTINGS, VARIABLES
 from countermand.saga.model.exception_formatting import counted
-from countermand.settings import PREFIX
+from countermand.settings import PREFIX, Settings
 from countermand.tools.options import (
     AllOptions,
     CompensableOptions,
@@ -151,10 +152,23 @@ def _nesting_table() -> str:
     return _table(("option", "on an inner graph or block", "on a served graph"), rows)
 
 
+def _default_of_setting(setting: str) -> str:
+    if setting == "state_folder":
+        # This default is computed on each machine.
+        return "`$XDG_STATE_HOME/countermand`"
+    default = Settings.model_fields[setting].default
+    return "" if default in {None, PydanticUndefined} or not str(default) else f"`{default}`"
+
+
 def _settings_tables() -> str:
     subjects = {subject: [PREFIX + name for name in names.split()] for subject, names in _SUBJECTS.items()}
     assert sorted(name for names in subjects.values() for name in names) == sorted(VARIABLES), "give each one a subject"
-    rows = {name: (f"`{name}`", variable.default, variable.purpose) for name, variable in VARIABLES.items()}
+    cells = {
+        name.upper(): (_default_of_setting(name), field.description or "")
+        for name, field in Settings.model_fields.items()
+    }
+    cells |= {name: (variable.default, variable.purpose) for name, variable in NOT_SETTINGS.items()}
+    rows = {PREFIX + name: (f"`{PREFIX}{name}`", *rest) for name, rest in cells.items()}
     heading = ("variable", "default", "purpose")
     return "\n".join(
         f"### {subject}\n\n{_table(heading, (rows[name] for name in names))}" for subject, names in subjects.items()

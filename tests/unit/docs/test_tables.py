@@ -40,4 +40,4 @@ def test_the_settings_have_every_variable_that_the_code_names() -> None:
     named = {name for path in sources for name in re.findall(r"COUNTERMAND_[A-Z_]*[A-Z]", path.read_text("utf-8"))}
 
     assert len(named) > 10
-    assert named <= VARIABLES.keys()
+    assert named <= set(VARIABLES)
