@@ -1,24 +1,20 @@
 """``countermand cache``: an MCP server for sessions, facts and feeds."""
 
 import os
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from countermand.agents.chat.store import ConversationStore
-from countermand.cache.connection import ConnectionOptions, RedisConnection
+from countermand.cache.connection import ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.conversations import open_connections
 from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
-from countermand.payloads.encryption import load_cipher
-from countermand.runtime.client import connect
-from countermand.runtime.databases import open_checkpoints
-from countermand.runtime.embedded import use_servers
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import AuthenticatedUser, UserRole
@@ -58,11 +54,7 @@ async def serve(
     access = _access_control(settings, users, token_env, own_tenant) if transport == "http" else None
 
     async with AsyncExitStack() as stack:
-        endpoints = await stack.enter_async_context(use_servers(settings))
-        cipher = load_cipher(settings.state_folder)
-        redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
-        checkpoints = stack.enter_context(closing(open_checkpoints(settings)))
-        client = await connect(endpoints, settings=settings, conversations=ConversationStore(checkpoints))
+        _, client, redis = await open_connections(stack, settings, redis_options=_REDIS_OPTIONS)
         sessions = TemporalSessionReader(client, tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), SessionFeed(redis))
 

@@ -13,19 +13,16 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.chat.client import ChatClient
-from countermand.agents.chat.store import ConversationStore
-from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.conversations import open_connections
 from countermand.cli.options.graphs import load_selected_graph
 from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.options.parameters import Configurable, GraphChoice
 from countermand.cli.options.sagas import local_user
-from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
+from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.streams import log_to_stderr
-from countermand.payloads.encryption import load_cipher
-from countermand.runtime.client import connect, options_of
-from countermand.runtime.databases import log_location, open_checkpoints
-from countermand.runtime.embedded import use_servers
+from countermand.runtime.client import options_of
+from countermand.runtime.databases import log_location
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser, UserRole
@@ -83,15 +80,12 @@ async def web(
     selected.start()
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
-        endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
-        cipher = load_cipher(settings.state_folder)
-        redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
+        endpoints, client, redis = await open_connections(stack, settings, tools=selected.tools)
         feed = SessionFeed(redis)
-        conversations = ConversationStore(stack.enter_context(closing(open_checkpoints(settings))))
 
         # The page copies this for each conversation.
         template = ChatClient(
-            client=await connect(endpoints, settings=settings, tools=selected.tools, conversations=conversations),
+            client=client,
             task_queue=selected.task_queue,
             session="",
             model=chosen,

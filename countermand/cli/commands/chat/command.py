@@ -4,7 +4,7 @@ import asyncio
 import shlex
 import sys
 import uuid
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -16,23 +16,18 @@ from countermand.agents.chat.client import (
     read_session,
 )
 from countermand.agents.chat.session_state import MAX_TEXT
-from countermand.agents.chat.store import ConversationStore
-from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
+from countermand.cli.options.conversations import open_connections
 from countermand.cli.options.graphs import SelectedGraph, load_selected_graph
 from countermand.cli.options.parameters import Configurable, GraphChoice
 from countermand.cli.options.sagas import checked_account, checked_id, local_user
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
-    print_progress,
 )
 from countermand.cli.terminal.interruption import run_in
-from countermand.payloads.encryption import load_cipher
-from countermand.runtime.client import connect, options_of
-from countermand.runtime.databases import open_checkpoints
-from countermand.runtime.embedded import use_servers
+from countermand.runtime.client import options_of
 from countermand.tools.demo import Simulator
 
 
@@ -127,11 +122,7 @@ async def _connect(
     """
     settings = selected.settings
     graph = selected.graph
-    endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
-    cipher = load_cipher(settings.state_folder)
-    redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
-    conversations = ConversationStore(stack.enter_context(closing(open_checkpoints(settings))))
-    client = await connect(endpoints, settings=settings, tools=selected.tools, conversations=conversations)
+    endpoints, client, redis = await open_connections(stack, settings, tools=selected.tools)
 
     began = await read_session(client, session)
     if began is not None:
