@@ -1,10 +1,11 @@
 """Reads the arguments and results that were too large for one workflow to pass to another."""
 
 import asyncio
-from collections import OrderedDict
+from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from cachetools import LRUCache
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 
@@ -14,7 +15,7 @@ from countermand.saga.history.segments import locate
 from countermand.saga.ledger.events import Sealed
 from countermand.saga.ledger.fold import fold
 from countermand.saga.ledger.saga import RecordedSaga
-from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.ids import SagaName
 from countermand.saga.model.types import JsonObject, ObjectSnapshot, PayloadRef, StepContext
 
@@ -36,12 +37,15 @@ async def load_payloads(client: Client, call: StepContext, tool: str, left_out: 
     Raises:
         ApplicationError: No history has them, or not any more. Not retryable.
     """
-    cache = _caches.setdefault(client, _StepCache())
-    # The cached histories may be older than the step, so a miss is followed by a fresh read.
-    for fresh in (False, True):
-        steps = await cache.steps(client, SagaName(call.saga_id, call.execution), fresh=fresh)
-        versions = [step for step in steps if step.no == call.step_no and step.tool == tool]
-        if (payloads := _payloads_among(versions, left_out)) is not None:
+    saga = SagaName(call.saga_id, call.execution)
+    cached = _caches.setdefault(client, LRUCache(_CACHED_SAGAS)).setdefault(saga, _CachedSteps())
+    step = StepName(call.step_no, tool)
+    async with cached.lock:
+        if payloads := _payloads_among(cached.versions, step, left_out):
+            return payloads
+        # The saga has not been read yet, or was read before it had this step.
+        cached.versions = await _all_versions(client, saga)
+        if payloads := _payloads_among(cached.versions, step, left_out):
             return payloads
     raise ApplicationError(
         f"the arguments or the result of {tool} (step {call.step_no}) were too large to carry, and no history of saga "
@@ -51,11 +55,12 @@ async def load_payloads(client: Client, call: StepContext, tool: str, left_out: 
     )
 
 
-def _payloads_among(versions: list[RecordedStep], left_out: PayloadRef) -> StepPayloads | None:
+def _payloads_among(steps: list[RecordedStep], name: StepName, left_out: PayloadRef) -> StepPayloads | None:
     """Find a step's payloads among the versions that several runs have of it; None if one that it needs is missing.
 
     After a reset, another call may have had the step's number. So only payloads with the right digests count.
     """
+    versions = [step for step in steps if step.name == name]
     all_args = [step.args for step in versions if step.left_out is None]
     args = next((args for args in all_args if digest(args) == left_out.args), None)
     if args is None:
@@ -75,27 +80,15 @@ def _payloads_among(versions: list[RecordedStep], left_out: PayloadRef) -> StepP
     return StepPayloads(args, result, snapshot)
 
 
-class _StepCache:
-    """The steps of the most recently read sagas."""
+@dataclass
+class _CachedSteps:
+    """Every version of a saga's steps. By the lock, undos that run at the same time share one read."""
 
-    def __init__(self) -> None:
-        self._steps: OrderedDict[SagaName, list[RecordedStep]] = OrderedDict()
-        self._locks: dict[SagaName, asyncio.Lock] = {}
-
-    async def steps(self, client: Client, saga: SagaName, *, fresh: bool) -> list[RecordedStep]:
-        """Every version of each step, possibly from the cache; ``fresh`` reads the histories again."""
-        # Undos of one saga that run at the same time share one read.
-        async with self._locks.setdefault(saga, asyncio.Lock()):
-            if fresh or saga not in self._steps:
-                self._steps[saga] = await _all_versions(client, saga)
-            self._steps.move_to_end(saga)
-            while len(self._steps) > _CACHED_SAGAS:
-                oldest, _ = self._steps.popitem(last=False)
-                self._locks.pop(oldest, None)
-            return self._steps[saga]
+    versions: list[RecordedStep] = field(default_factory=list[RecordedStep])
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-_caches: WeakKeyDictionary[Client, _StepCache] = WeakKeyDictionary()
+_caches: WeakKeyDictionary[Client, LRUCache[SagaName, _CachedSteps]] = WeakKeyDictionary()
 
 
 async def _all_versions(client: Client, saga: SagaName) -> list[RecordedStep]:
