@@ -15,11 +15,8 @@ _TEMPORARY = {408, 409, 425, 429}
 """Client errors of RFC 9110 that a retry may avoid; the others mean that the request itself is invalid."""
 
 
-def is_temporary(error: BaseException) -> bool:
+def is_temporary(error: Exception) -> bool:
     """Return whether a model call may succeed if it is retried after this error."""
-    if not isinstance(error, Exception):
-        # The call was cancelled, or the process is exiting.
-        return False
     if isinstance(error, ApplicationError):
         # Temporal's errors, such as our ``ScriptMismatch``, say themselves whether a retry can help.
         return not error.non_retryable

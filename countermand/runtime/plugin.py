@@ -85,7 +85,7 @@ _PASSED_THROUGH = (
     # The log formatter of LangGraph's server imports it when a workflow logs.
     "langgraph_api",
 )
-"""The modules that sandboxed workflows share with their worker. See ``_pass_through``."""
+"""The modules that sandboxed workflows share with their worker. See ``_share_modules``."""
 
 
 class CountermandPlugin(SimplePlugin):
@@ -208,7 +208,6 @@ class CountermandPlugin(SimplePlugin):
                 *services,
                 ActivityErrorMasker(),
             ],
-            workflow_runner=partial(_pass_through, _PASSED_THROUGH),
         )
 
     @override
@@ -245,18 +244,25 @@ class CountermandPlugin(SimplePlugin):
 
     def _set_runners(self, config: WorkerConfig | ReplayerConfig) -> None:
         """Give a worker or a replayer the same workflow runners."""
-        config["workflow_runner"] = replay_safe_runner(self._share_tool_modules(config.get("workflow_runner")))
+        runner = config.get("workflow_runner", SandboxedWorkflowRunner())
+        config["workflow_runner"] = replay_safe_runner(self._share_modules(runner))
         unsandboxed = config.get("unsandboxed_workflow_runner", UnsandboxedWorkflowRunner())
         config["unsandboxed_workflow_runner"] = replay_safe_runner(unsandboxed)
 
-    def _share_tool_modules(self, runner: WorkflowRunner | None) -> WorkflowRunner:
-        """Pass the modules that declare the tools, and those of their models, through the sandbox."""
-        modules: set[str] = set()
+    def _share_modules(self, runner: WorkflowRunner) -> WorkflowRunner:
+        """Let sandboxed workflows share our modules with their worker, and those of the tools and their models.
+
+        A second copy of a module breaks ``except``, context variables and counters, and has other tools.
+        """
+        if not isinstance(runner, SandboxedWorkflowRunner):
+            return runner
+        modules = set[str](_PASSED_THROUGH)
         for tool in self._tools.values():
             modules.update((tool.args.__module__, tool.result.__module__))
             if variables := module_of(tool):
                 modules.add(str(variables.get("__name__")))
-        return _pass_through([name_in_sandbox(module) for module in modules], runner)
+        restrictions = runner.restrictions.with_passthrough_modules(*map(name_in_sandbox, modules))
+        return dataclasses.replace(runner, restrictions=restrictions)
 
     async def check_database(self, client: Client) -> None:
         """Raise ``WrongDatabase`` if the namespace uses another database. Each worker does this before it polls."""
@@ -281,15 +287,3 @@ class CountermandPlugin(SimplePlugin):
             await stack.enter_async_context(self.graphs.hosting(worker.client))
             await stack.enter_async_context(sweeping(worker.client, worker.task_queue))
             await super().run_worker(worker, next)
-
-
-def _pass_through(modules: Sequence[str], runner: WorkflowRunner | None) -> WorkflowRunner:
-    """Let sandboxed workflows share modules with their worker.
-
-    A second copy of a module breaks ``except``, context variables and counters, and has other tools than the worker.
-    """
-    if isinstance(runner, SandboxedWorkflowRunner):
-        return dataclasses.replace(runner, restrictions=runner.restrictions.with_passthrough_modules(*modules))
-    if runner is None:
-        raise ValueError("the worker passed no workflow runner to CountermandPlugin")
-    return runner

@@ -126,9 +126,10 @@ class _ModelSpanCallbacks(BaseCallbackHandler):
     def on_chat_model_start(
         self, *args: Any, run_id: UUID, metadata: dict[str, Any] | None = None, **kwargs: Any
     ) -> None:
-        model, name = model_in(metadata or {})
+        metadata = metadata or {}
+        model, name = model_in(metadata)
         attributes = {"gen_ai.operation.name": "chat", "gen_ai.request.model": name}
-        if agent := agent_in(metadata or {}):
+        if agent := agent_in(metadata):
             attributes["gen_ai.agent.name"] = agent
         span = tracer.start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
         self._open[run_id] = _OpenModelSpan(span, model)

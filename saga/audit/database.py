@@ -430,8 +430,8 @@ class LogReader:
 
         Each leaf has a receipt and a head, so the sum of both is still a bound after many of them were deleted.
         """
-        receipts = self.connection.scalar(select(func.count()).select_from(ReceiptRow)) or 0
-        heads = self.connection.scalar(select(func.count()).select_from(TreeHeadRow)) or 0
+        receipts = self.connection.scalars(select(func.count()).select_from(ReceiptRow)).one()
+        heads = self.connection.scalars(select(func.count()).select_from(TreeHeadRow)).one()
         return receipts + heads
 
     def leaves_of(self, saga_id: str) -> list[StoredLeaf]:

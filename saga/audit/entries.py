@@ -35,11 +35,6 @@ def salted(value: str, salt: bytes) -> str:
     return "hmac-sha256:" + hmac.new(salt, value.encode(), hashlib.sha256).hexdigest()
 
 
-def proves(value: BaseModel | JsonValue, stored: str, salt: bytes) -> bool:
-    """Whether the log's ``stored`` digest is that of ``value``. Checking it requires both the data and the salt."""
-    return hmac.compare_digest(salted(digest(value), salt), stored)
-
-
 def _with_salt(value: str, info: SerializationInfo[bytes | None]) -> str:
     """Serialize a digest: salted if the caller has passed a salt as the context, and otherwise as it is."""
     return value if info.context is None else salted(value, info.context)

@@ -99,12 +99,6 @@ class SaltStore:
     def __init__(self, where: str | Path, *, create: bool = True) -> None:
         self._engine = open_database(where, SALT_SCHEMA, create=create)
 
-    def find(self, saga_id: str) -> bytes | None:
-        """The saga's salt; None if it never had one, or if that was deleted."""
-        with self._engine.connect() as connection:
-            found = connection.execute(_SALTS, {"sagas": [saga_id]}).first()
-        return found.salt if found else None
-
     def get_or_create(self, saga_ids: Collection[str]) -> dict[str, bytes]:
         """The salt of each saga; concurrent callers get the same ones."""
         with writing(self._engine) as connection:

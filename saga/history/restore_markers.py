@@ -7,9 +7,10 @@ its steps as residuals, which only an operator resolves.
 
 from typing import NoReturn
 
-from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowHistoryEventFilterType
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.saga.history.load import load
+from countermand.saga.history.temporal_queries import closing_event
 from countermand.saga.ledger.saga import AFTER_BACKUP_NAME
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import UndoRecheck
@@ -93,6 +94,5 @@ async def termination_reason(client: Client, run: WorkflowExecution) -> str | No
     """Why a run was terminated; None if it was not."""
     if run.status is not WorkflowExecutionStatus.TERMINATED:
         return None
-    handle = client.get_workflow_handle(run.id, run_id=run.run_id)
-    last = await anext(handle.fetch_history_events(event_filter_type=WorkflowHistoryEventFilterType.CLOSE_EVENT))
+    last = await closing_event(client, run)
     return last.workflow_execution_terminated_event_attributes.reason

@@ -23,12 +23,11 @@ from temporalio.client import (
     WorkflowExecution,
     WorkflowExecutionDescription,
     WorkflowExecutionStatus,
-    WorkflowHistoryEventFilterType,
 )
 
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6, execution_in, segments_of_0_6
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_execution
-from countermand.saga.history.temporal_queries import SAGA_STATE, listed, quoted
+from countermand.saga.history.temporal_queries import SAGA_STATE, closing_event, listed, quoted
 from countermand.saga.model.earlier_releases import queue_of_run
 from countermand.saga.model.ids import (
     SETTLE,
@@ -275,6 +274,5 @@ async def _newest_settled_execution(client: Client, saga_id: str) -> str | None:
 async def _has_yielded_to_reset(client: Client, run: WorkflowExecutionDescription) -> bool:
     if run.status is not WorkflowExecutionStatus.FAILED:
         return False
-    handle = client.get_workflow_handle(run.id, run_id=run.run_id)
-    last = await anext(handle.fetch_history_events(event_filter_type=WorkflowHistoryEventFilterType.CLOSE_EVENT))
+    last = await closing_event(client, run)
     return last.workflow_execution_failed_event_attributes.failure.application_failure_info.type == SAGA_RESET

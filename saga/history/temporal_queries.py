@@ -17,6 +17,7 @@ from temporalio.client import (
     RPCTimeoutOrCancelledError,
     WorkflowExecution,
     WorkflowHandle,
+    WorkflowHistoryEventFilterType,
     WorkflowQueryFailedError,
 )
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
@@ -110,6 +111,12 @@ async def count_workers(
     )
     description = await client.workflow_service.describe_task_queue(request, retry=True)
     return len({poller.identity for poller in description.pollers})
+
+
+async def closing_event(client: Client, run: WorkflowExecution) -> HistoryEvent:
+    """The last event of a run that has closed."""
+    handle = client.get_workflow_handle(run.id, run_id=run.run_id)
+    return await anext(handle.fetch_history_events(event_filter_type=WorkflowHistoryEventFilterType.CLOSE_EVENT))
 
 
 async def follow_history(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:

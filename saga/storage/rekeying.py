@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, Engine, LargeBinary, RowMapping, func, select, update
@@ -49,11 +50,11 @@ class EncryptedColumns:
             with reading(self.engine) as connection:
                 outdated = select(*primary_key).where(_header_in(column) != envelope.header)
                 rows = connection.execute(outdated).mappings().all()
-            for first in range(0, len(rows), _AT_ONCE):
+            for batch in batched(rows, _AT_ONCE, strict=False):
                 # Each row is locked by itself, so on PostgreSQL this need not hold up the appends to the audit log.
                 with writing(self.engine, exclusive=False) as connection:
-                    batch = _rekey_rows(column, rows[first : first + _AT_ONCE], envelope, connection)
-                yield batch
+                    counts = _rekey_rows(column, batch, envelope, connection)
+                yield counts
         # SQLite's write-ahead log still has the values as they were under the old key.
         truncate_journal(self.engine)
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from datetime import timedelta
 from time import monotonic
 from typing import NamedTuple, Self
 
@@ -120,16 +121,7 @@ class BatchProgressDisplay:
 
         rate = ended_since / (monotonic() - self._first_shown_at)
         seconds_left = round((now.lines - now.ended) / rate)
-        return f"{rate:.1f} per second, {_as_clock(seconds_left)} left"
-
-
-def _as_clock(duration: int) -> str:
-    """Format a number of seconds as 2:05, or as 1:02:05."""
-    minutes, seconds = divmod(duration, 60)
-    hours, minutes = divmod(minutes, 60)
-    if hours:
-        return f"{hours}:{minutes:02}:{seconds:02}"
-    return f"{minutes}:{seconds:02}"
+        return f"{rate:.1f} per second, {timedelta(seconds=seconds_left)} left"
 
 
 def _running(now: BatchStatus) -> str:

@@ -77,4 +77,4 @@ def test_the_log_on_postgresql_forgets_and_amends_as_on_sqlite(tmp_path: Path, p
         assert log.append("pg", done_by_hand("pg")).previous is not None
     with closing(SaltStore(postgresql)) as salts:
         assert salts.forget("pg")
-        assert salts.find("pg") is None
+        assert not salts.forget("pg")

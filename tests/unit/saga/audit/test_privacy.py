@@ -1,6 +1,7 @@
 """The log contains no personal data and no secrets. With data and salt its digests can be proven, and forgotten."""
 
 from contextlib import closing
+from operator import itemgetter
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from countermand.saga.audit.database import read_log
-from countermand.saga.audit.entries import AuditEntry, RevokeEntry, StepEntry, digest, proves
+from countermand.saga.audit.entries import AuditEntry, RevokeEntry, StepEntry, digest, salted
 from countermand.saga.audit.log import SALTS_FILE, SaltStore
 from countermand.saga.audit.receipt_checks import read_entries
 from tests.support.audit.trails import NOON, Trail, order
@@ -45,19 +46,19 @@ def test_no_file_of_the_log_holds_a_secret_or_a_digest_that_could_be_guessed(tra
         assert secret.encode() not in stored
 
 
+def proves(value: JsonValue, stored: str, salt: bytes) -> bool:
+    return salted(digest(value), salt) == stored
+
+
 def test_data_can_be_proven_until_the_salt_is_deleted(trail: Trail) -> None:
     trail.append(SAGA, private_order())
     stored = stored_args(trail)
     with closing(SaltStore(trail.folder / SALTS_FILE)) as salts:
-        salt = salts.find(SAGA)
-        assert salt is not None
+        salt, other = itemgetter(SAGA, "s1")(salts.get_or_create([SAGA, "s1"]))
         assert proves(ARGS, stored, salt)
         assert not proves({"card": CARD, "email": "eve@example.org", "amount": 4200}, stored, salt)
         assert salts.forget(SAGA)
-        assert salts.find(SAGA) is None
         assert not salts.forget(SAGA), "there is nothing left to forget"
-        other = salts.find("s1")
-    assert other is not None
     assert salt not in bytes_of(trail.folder), "the salt is no longer on disk"
     assert other in bytes_of(trail.folder), "another saga's salt still is"
     assert not proves(ARGS, stored, other), "another salt does not prove it"
@@ -70,9 +71,8 @@ def test_amending_a_forgotten_saga_does_not_make_it_provable_again(trail: Trail)
     with closing(SaltStore(trail.folder / SALTS_FILE)) as salts:
         salts.forget(SAGA)
         receipt = trail.append(SAGA, [RevokeEntry(seq=1, time=NOON, actor="operator:grace")])
-        fresh = salts.find(SAGA)
+        fresh = salts.get_or_create([SAGA])[SAGA]
     assert receipt.n == 2
-    assert fresh is not None
     assert not proves(ARGS, stored, fresh)
 
 
