@@ -48,11 +48,11 @@ async def check(
     /,
     *,
     message: Annotated[
-        list[str] | None, Parameter(name=["--message", "-m"], help="A message of the user; can be repeated.")
-    ] = None,
+        tuple[str, ...], Parameter(name=["--message", "-m"], help="A message of the user; can be repeated.")
+    ] = (),
     inputs: Annotated[
-        list[str] | None, Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
-    ] = None,
+        tuple[str, ...], Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
+    ] = (),
     bundle: Annotated[Path | None, Parameter(help="Instead of messages: a bundle from 'replay record'.")] = None,
     state: Annotated[
         str | None,
@@ -80,7 +80,7 @@ async def check(
     if bundle and configurable:
         raise CommandError("a bundle has its own config: omit --configurable", USAGE)
 
-    turns = [bundle] if bundle else message or [_parsed(given) for given in inputs or ()]
+    turns = [bundle] if bundle else message or [_parsed(given) for given in inputs]
     # A bundle has its own user and context, and its graph is loaded without an API key.
     subject, context = (
         (chosen, None) if bundle else _graph_and_context(chosen, user, configurable, is_chat=bool(message))

@@ -44,7 +44,7 @@ StateFunction = Annotated[
     Parameter(help="MODULE:FUNCTION that returns what is in effect at your test system. Your tools then really run."),
 ]
 RecordedTools = Annotated[
-    list[str] | None,
+    tuple[str, ...],
     Parameter(help="A tool for which the bundle answers, a pattern such as '*', or '!TOOL' for an exception."),
 ]
 
@@ -60,7 +60,7 @@ async def record(
     ] = None,
     graph: GraphChoice = None,
     state: StateFunction = None,
-    recorded: RecordedTools = None,
+    recorded: RecordedTools = (),
     json_output: Json = False,
 ) -> int:
     """Write a conversation as pytest tests: one for the conversation, and one for the rollback after each write.
@@ -86,7 +86,7 @@ async def record(
     bundle = await _bundle_of(sagas, conversation, chosen)
     await asyncio.to_thread(bundle.save, file)
     if test:
-        await asyncio.to_thread(test.write_text, source_of_test(bundle, state, recorded or ()), "utf-8")
+        await asyncio.to_thread(test.write_text, source_of_test(bundle, state, recorded), "utf-8")
 
     size = f"{counted(len(bundle.messages), 'message')}, {counted(len(bundle.steps), 'step')}"
     lines = [
@@ -95,7 +95,7 @@ async def record(
     ]
     if recorded:
         lines.append("Not tested: the code and the undos of the recorded tools.")
-    if test and not state and "*" not in (recorded or ()):
+    if test and not state and "*" not in recorded:
         lines.append(f"Next, fill in the fixture 'state' in {test}. Until then the tests fail, and no tool runs.")
     result = {"path": str(file), "test": test and str(test), "messages": len(bundle.messages), "contains": CONTAINS}
     print_result(result, "\n".join(lines), as_json=json_output)
@@ -144,7 +144,7 @@ async def run(
         ),
     ] = "",
     state: StateFunction = None,
-    recorded: RecordedTools = None,
+    recorded: RecordedTools = (),
     record_again: Annotated[bool, Parameter(help="Ask the real model, and replace the bundle.")] = False,
     volatile: Annotated[str, Parameter(help="A regular expression for values that change from run to run.")] = "",
     json_output: Json = False,
@@ -162,7 +162,7 @@ async def run(
         raise CommandError(f"name the graph to run, as in --graph app:agent{hint}", USAGE)
 
     with as_usage_error(ReplayOptionInvalid):
-        options = ReplayOptions(state=imported_function("--state", state), recorded=recorded or (), volatile=volatile)
+        options = ReplayOptions(state=imported_function("--state", state), recorded=recorded, volatile=volatile)
         report, actual = await run_bundle(chosen, path, options, fault=fault, record=record_again)
 
     if json_output:

@@ -110,7 +110,7 @@ def _show(reply: SupervisorReply, *, as_json: bool, note: str) -> None:
     console = stdout()
     for name, where in (
         ("Temporal", f"{reply.endpoints.temporal_host}  namespace {reply.endpoints.namespace}"),
-        ("Temporal UI", reply.endpoints.temporal_ui or ""),
+        ("Temporal UI", reply.endpoints.temporal_ui),
         ("Valkey", without_password(reply.endpoints.redis_url)),
         ("World", without_password(reply.endpoints.world_url)),
         ("Worker", f"task queue {reply.endpoints.task_queue}"),

@@ -153,9 +153,9 @@ async def test_a_toolset_is_no_application(tmp_path: Path) -> None:
     ("arguments", "problem"),
     [
         (("--session", "a/b"), "--session 'a/b': use 1 to 64 letters"),
-        (("--session", "a" * 10_240), ": use 1 to 64 letters"),
-        (("--session", "a\n"), ": use 1 to 64 letters"),
-        (("--session", ""), ": use 1 to 64 letters"),
+        (("--session", "a" * 10_240), f"--session '{'a' * 79}: use 1 to 64 letters"),
+        (("--session", "a\n"), r"--session 'a\n': use 1 to 64 letters"),
+        (("--session", ""), "--session '': use 1 to 64 letters"),
         (("-m", ""), "-m 2: a message must have 1 to "),
         (("-m", "a" * (MAX_TEXT + 1)), "-m 2: a message must have 1 to "),
         (("--model", "gpt"), "--model: 'gpt' is not a model's name"),

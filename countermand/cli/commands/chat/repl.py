@@ -134,7 +134,6 @@ class ChatTerminal:
         # For the next message.
         self._attachments: tuple[JsonObject, ...] = ()
         # About the current turn.
-        self._accepted_turn: AcceptedTurn | None = None
         self._was_interrupted = False
         # Sagas of earlier turns whose end is still to be reported.
         self._open_saga: str | None = None
@@ -358,12 +357,12 @@ class ChatTerminal:
 
     def _run_turn(self, message: SendMessageRequest | AcceptedTurn) -> TurnResult:
         """Run a new message's turn, or watch a turn that has begun, and prompt for each approval that it needs."""
-        self._accepted_turn = None
-        result = run_in(self._runner, self._answer(message))
+        turn, result = run_in(self._runner, self._answer(message))
         while isinstance(result, ApprovalRequest):
             granted, reason = ask(self._console, result)
             run_in(self._runner, self._decide(result, granted=granted, reason=reason))
-            result = run_in(self._runner, self._answer(message))
+            # Don't send the message again: a turn that was rolled back meanwhile would run twice.
+            turn, result = run_in(self._runner, self._answer(turn))
         return result
 
     def _show_refused(self, verdicts: Iterable[PolicyVerdict]) -> None:
@@ -390,21 +389,23 @@ class ChatTerminal:
         self._console.print(f"error: {one_line(message)}", style="red", soft_wrap=True)
         return ERROR
 
-    async def _answer(self, message: SendMessageRequest | AcceptedTurn) -> TurnResult | ApprovalRequest:
-        """Return the turn's result, or a call that needs the user's approval. Call it again to resume the same turn."""
+    async def _answer(
+        self, message: SendMessageRequest | AcceptedTurn
+    ) -> tuple[AcceptedTurn, TurnResult | ApprovalRequest]:
+        """Return the turn with its result, or with a call that needs the user's approval."""
         self._was_interrupted = False
         # The sending is shielded from Ctrl-C. Otherwise a turn might start without our learning its id to stop it.
         sending = asyncio.create_task(self._send(message))
         with LiveStepDisplay(remarks(as_json=self._as_json)) as live:
             try:
                 accepted = await asyncio.shield(sending)
-                return await self._watch(accepted, live)
+                return accepted, await self._watch(accepted, live)
             except asyncio.CancelledError:
                 accepted = await self._handle_interruption(sending)
                 if accepted is None:
                     raise
                 # Show the rollback.
-                return await self._watch(accepted, live)
+                return accepted, await self._watch(accepted, live)
 
     async def _handle_interruption(self, sending: asyncio.Task[AcceptedTurn]) -> AcceptedTurn | None:
         """After a signal has cancelled this task, let the task continue, and stop the turn. See ``_stop``."""
@@ -439,11 +440,8 @@ class ChatTerminal:
         """Send the message unless it was already sent, and return the accepted turn."""
         if isinstance(message, AcceptedTurn):
             return message
-        # After an approval, don't send the message again: a turn that was rolled back meanwhile would run twice.
-        if self._accepted_turn is None:
-            hint = f"No worker has responded on task queue {self._chat.task_queue} yet: start 'countermand worker'."
-            self._accepted_turn = await with_hint(self._console, hint, self._chat.say(message))
-        return self._accepted_turn
+        hint = f"No worker has responded on task queue {self._chat.task_queue} yet: start 'countermand worker'."
+        return await with_hint(self._console, hint, self._chat.say(message))
 
     async def _watch(self, accepted: AcceptedTurn, live: LiveStepDisplay) -> TurnResult | ApprovalRequest:
         """Show a turn's text and steps until it ends, or until it needs an approval that this user can give."""
