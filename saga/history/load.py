@@ -84,9 +84,9 @@ class Ledger:
         return self.saga.options or await inherited_options(client, self.segments.own or self.segments.record, defaults)
 
 
-async def load(client: Client, name: str, execution: str | None = None) -> Ledger | None:
+async def load(client: Client, name: str, execution: str | None = None, *, run_id: str = "") -> Ledger | None:
     """Read a saga; None if it has neither a history nor a record. The arguments are those of ``locate``."""
-    segments = await locate(client, name, execution)
+    segments = await locate(client, name, execution, run_id=run_id)
     if segments is None or not (segments.runs or segments.record):
         return None
     return await read_ledger(client, segments)
