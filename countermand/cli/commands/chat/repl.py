@@ -56,6 +56,7 @@ from countermand.cli.terminal.console import (
     exit_code_of,
     one_line,
     print_json,
+    remarks,
     stderr,
     stdout,
     with_hint,
@@ -131,7 +132,6 @@ class ChatTerminal:
         # For the next message.
         self._attachments: tuple[JsonObject, ...] = ()
         # About the current turn.
-        self._accepted_turn: AcceptedTurn | None = None
         self._was_interrupted = False
         # Sagas of earlier turns whose end is still to be reported.
         self._open_saga: str | None = None
@@ -226,7 +226,7 @@ class ChatTerminal:
         """Run one line of input, which is a command or a message, and return its exit code."""
         if text.strip() == "/undo":
             return self._undo()
-        if self._simulator is None or not is_command(text):
+        if self._simulator is None or not text.startswith("/"):
             return self._turn(text)
         try:
             run_in(self._runner, run_command(text, self._simulator, self._console))
@@ -301,14 +301,14 @@ class ChatTerminal:
         if saga is None or saga.state in LASTING:
             return self._fail(f"the order may not have been undone: see 'countermand saga show {order.id}'")
         if self._as_json:
-            print_json({"saga": saga.model_dump(mode="json")})
+            print_json({"saga": saga})
         else:
             self._show_later_outcome(saga)
         return COMMITTED if saga.state is SagaState.COMPENSATED else NEEDS_ATTENTION
 
     def _show_revocation(self, found: RevocationReport, show: Callable[[Console, SagaPreview], None]) -> None:
         if self._as_json:
-            print_json({"revocation": found.model_dump(mode="json")})
+            print_json({"revocation": found})
         elif found.sagas:
             (order,) = found.sagas
             show(stdout(), order)
@@ -355,12 +355,12 @@ class ChatTerminal:
 
     def _run_turn(self, message: SendMessageRequest | AcceptedTurn) -> TurnResult:
         """Run a new message's turn, or watch a turn that has begun, and prompt for each approval that it needs."""
-        self._accepted_turn = None
-        result = run_in(self._runner, self._answer(message))
+        turn, result = run_in(self._runner, self._answer(message))
         while isinstance(result, ApprovalRequest):
             granted, reason = ask(self._console, result)
             run_in(self._runner, self._decide(result, granted=granted, reason=reason))
-            result = run_in(self._runner, self._answer(message))
+            # Don't send the message again: a turn that was rolled back meanwhile would run twice.
+            turn, result = run_in(self._runner, self._answer(turn))
         return result
 
     def _show_refused(self, verdicts: Iterable[PolicyVerdict]) -> None:
@@ -387,21 +387,23 @@ class ChatTerminal:
         self._console.print(f"error: {one_line(message)}", style="red", soft_wrap=True)
         return ERROR
 
-    async def _answer(self, message: SendMessageRequest | AcceptedTurn) -> TurnResult | ApprovalRequest:
-        """Return the turn's result, or a call that needs the user's approval. Call it again to resume the same turn."""
+    async def _answer(
+        self, message: SendMessageRequest | AcceptedTurn
+    ) -> tuple[AcceptedTurn, TurnResult | ApprovalRequest]:
+        """Return the turn with its result, or with a call that needs the user's approval."""
         self._was_interrupted = False
         # The sending is shielded from Ctrl-C. Otherwise a turn might start without our learning its id to stop it.
         sending = asyncio.create_task(self._send(message))
-        with LiveStepDisplay(self._console, quiet=self._as_json) as live:
+        with LiveStepDisplay(remarks(as_json=self._as_json)) as live:
             try:
                 accepted = await asyncio.shield(sending)
-                return await self._watch(accepted, live)
+                return accepted, await self._watch(accepted, live)
             except asyncio.CancelledError:
                 accepted = await self._handle_interruption(sending)
                 if accepted is None:
                     raise
                 # Show the rollback.
-                return await self._watch(accepted, live)
+                return accepted, await self._watch(accepted, live)
 
     async def _handle_interruption(self, sending: asyncio.Task[AcceptedTurn]) -> AcceptedTurn | None:
         """After a signal has cancelled this task, let the task continue, and stop the turn. See ``_stop``."""
@@ -436,11 +438,8 @@ class ChatTerminal:
         """Send the message unless it was already sent, and return the accepted turn."""
         if isinstance(message, AcceptedTurn):
             return message
-        # After an approval, don't send the message again: a turn that was rolled back meanwhile would run twice.
-        if self._accepted_turn is None:
-            hint = f"No worker has responded on task queue {self._chat.task_queue} yet: start 'countermand worker'."
-            self._accepted_turn = await with_hint(self._console, hint, self._chat.say(message))
-        return self._accepted_turn
+        hint = f"No worker has responded on task queue {self._chat.task_queue} yet: start 'countermand worker'."
+        return await with_hint(self._console, hint, self._chat.say(message))
 
     async def _watch(self, accepted: AcceptedTurn, live: LiveStepDisplay) -> TurnResult | ApprovalRequest:
         """Show a turn's text and steps until it ends, or until it needs an approval that this user can give."""
@@ -470,7 +469,7 @@ class ChatTerminal:
         self._announced.add(announcement)
 
         if self._as_json:
-            print_json({"pending": pending.model_dump(mode="json")})
+            print_json({"pending": pending})
         else:
             self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
             self._console.print("You don't need to order again. Ctrl-C stops this turn.", style="dim")
@@ -478,7 +477,7 @@ class ChatTerminal:
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""
         if self._as_json:
-            print_json({"approval": request.model_dump(mode="json")})
+            print_json({"approval": request})
             return
         describe(self._console, request)
         self._console.print(f"To approve it: {how_to_grant(request)}", soft_wrap=True)
@@ -532,11 +531,6 @@ def _input_lines() -> Iterator[str]:
 
 
 # The commands at the prompt of ``chat`` that control simulated providers.
-
-
-def is_command(text: str) -> bool:
-    """Whether a line is for the terminal, not for the agents."""
-    return text.startswith("/")
 
 
 async def run_command(text: str, simulator: Simulator, console: Console) -> None:
