@@ -78,7 +78,7 @@ def test_a_revocation_leaves_the_booking_that_staff_have_made_since(
     hotel.book(hotel.guest)
     before = dict(hotel.bookings)
 
-    with pytest.raises(NotRevocable, match="made since|changed or undone since"):
+    with pytest.raises(NotRevocable, match=r"made since|changed or undone since"):
         sagas.revoke(saga, by="grace", reason="a mistake")
     report = sagas.revoke(saga, by="grace", reason="a mistake", despite_conflicts=True)
 
