@@ -186,17 +186,18 @@ async def test_an_idle_conversation_is_closed_and_erased(
         closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
         closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
     ):
+        salt = salts.get_or_create([f"{idle.session}/t1"])
         async with RedisConnection("redis://127.0.0.1:1") as unavailable:
             with pytest.raises(ErasureRefused, match="Redis"):
                 await forget(idle.client, unavailable, salts, threads, user="ada", tenant=idle.tenant)
         with pytest.raises(SessionClosed):
             await idle.say(SendMessageRequest(text="hello again", by="ada"))
-        assert salts.find(f"{idle.session}/t1")
+        assert salts.get_or_create(salt) == salt
 
         async with RedisConnection(page_valkey.url, PATIENT) as redis:
             await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
 
-        assert not salts.find(f"{idle.session}/t1")
+        assert not salts.forget(f"{idle.session}/t1")
         assert [*threads.list(None)] == []
     assert not await reopen_session(idle.client, idle.session)
 

@@ -88,7 +88,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
             erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
             assert erased == ErasureReport(conversations=2, batches=0, sagas=3)
-            assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
+            assert [saga for saga in (quote, order, bobs) if salts.forget(saga)] == [bobs]
             assert messages_of(Principal(user="ada", tenant=shop.tenant), threads) == set()
         assert await redis.redis.keys(f"*{session}*") == []
     assert data_key not in database_files(tmp_path)
