@@ -15,7 +15,7 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
     return await _finish(await _start(partial(function, *args, **kwargs)))
 
 
-async def call_undo(function: Function, /, *args: object) -> object:
+async def call_undo_function(function: Function, /, *args: object) -> object:
     """Like ``call_function``. Async code has a connection of its own, so it waits until its call's write shows."""
     returned = await _start(partial(function, *args))
     if inspect.iscoroutine(returned) and (origin := thread_of_call.get()):

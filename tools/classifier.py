@@ -43,7 +43,7 @@ from countermand.saga.model.pending import Failed, StillPending
 from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
 from countermand.tools.call import Call
-from countermand.tools.callbacks import call_function, call_undo
+from countermand.tools.callbacks import call_function, call_undo_function
 from countermand.tools.matches import Matches
 from countermand.tools.options import AllOptions, Callback, ErrorClass, Predicate
 from countermand.tools.raised_errors import ToolErrorClassifier
@@ -277,7 +277,7 @@ class OutcomeClassifier:
 
     def callback(self, option: str, function: Callback) -> AsyncCallback:
         """Wrap the function of an option, such as ``undo``. It raises ``ToolRefused`` where no retry would help."""
-        invoke = call_undo if option in {"undo", "write", "delete"} else call_function
+        invoke = call_undo_function if option in {"undo", "write", "delete"} else call_function
 
         async def run(call: Call) -> object:
             rules = self.error_rules(sys.exception())

@@ -33,16 +33,19 @@ ANOTHER_EFFECT = for_developer(
     "its undo could hit an equal effect that was made since", 'if the undo names it by an id, declare undo_by="id"'
 )
 
+_FINDS_EQUAL_RECORDS = {"values", "locks"}
+"""The probes that also find the records of other calls. A quantity has no records."""
+
 _MOST_READ = 500
 """If more sagas have run since a call, their histories are not read, and a person decides."""
 
 
 async def probe_shows_another(tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None) -> bool:
     """Whether a call's probe finds a later effect that its undo can't tell from the call's own."""
-    if tool.undo_names_effect or tool.probe is None or tool.probe_by not in {"values", "locks"}:
+    if tool.undo_names_effect or tool.probe is None or tool.probe_by not in _FINDS_EQUAL_RECORDS:
         return False
     with suppress(StillPending, ToolRefused):
-        probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+        probed = await tool.probe(call, args)
         if call.baseline and call.baseline.is_own_an_id:
             return bool(probed.matches.keys() - {call.baseline.own})
         # A record's other fields may have moved on, so only its ids are compared.
@@ -54,21 +57,25 @@ async def probe_shows_another(tool: ToolSpec, call: StepContext, args: BaseModel
 
 async def may_have_been_made_again(call: StepContext) -> bool:
     """Whether a saga that has run since a call may have an equal call in effect."""
-    return await _equal_calls_since(call) != []
+    equal_calls = await _equal_calls_since(call)
+    return equal_calls is None or bool(equal_calls)
 
 
 def without_later_calls(tool: ToolSpec) -> ToolSpec:
     """A copy whose probe finds nothing if the user's later sagas have returned all its ``Matches``."""
     probe = tool.probe
-    if probe is None or tool.probe_by not in {"values", "locks"}:
+    if probe is None or tool.probe_by not in _FINDS_EQUAL_RECORDS:
         return tool
 
     async def probe_for_own(call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
         probed = await probe(call, args)
-        later = await _equal_calls_since(call, of=call.principal) if probed.matches else None
-        if later and all(any(_has_made(tool, step, *match) for step in later) for match in probed.matches.items()):
-            return ProbeResult(ProbeAnswer.NOT_LANDED)
-        return probed
+        if not probed.matches:
+            return probed
+        later = await _equal_calls_since(call, of=call.principal) or []
+        for id_digest, record in probed.matches.items():
+            if not any(_has_made(tool, step, id_digest, record) for step in later):
+                return probed
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
 
     return replace(tool, probe=probe_for_own)
 

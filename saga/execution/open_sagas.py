@@ -4,7 +4,6 @@ A revocation can't read the histories of thousands of open sagas. So each saga k
 calls' arguments in its memo, which Temporal's list returns. Only a saga whose filter matches is read.
 """
 
-import hashlib
 from collections.abc import Collection, Iterable
 
 from temporalio import workflow
@@ -15,6 +14,7 @@ from countermand.saga.history.load import all_steps
 from countermand.saga.history.temporal_queries import listed, owner_query
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import TenantScope
+from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.types import EffectKind
 from countermand.saga.records.search import ids_in
 
@@ -46,5 +46,5 @@ async def open_steps_that_may_use(client: Client, tenant: str, ids: Collection[s
 
 def _filter_of(ids: Iterable[str]) -> int:
     """Three of 256 bits for each id. With ten ids in a saga, one other id in 700 matches by chance."""
-    positions = {byte for id_ in ids for byte in hashlib.sha256(id_.encode(errors="backslashreplace")).digest()[:3]}
+    positions = {byte for id_ in ids for byte in bytes.fromhex(short_digest(id_))[:3]}
     return sum(1 << position for position in positions)

@@ -28,6 +28,7 @@ from countermand.saga.execution.results import (
     recorded_result,
 )
 from countermand.saga.execution.undo_verification import (
+    as_forward_call,
     check_environment,
     finds_effect,
     recheck_by_probe,
@@ -207,7 +208,7 @@ async def _check_harms_nobody(step: UndoInput, tool: ToolSpec, loaded: _CallToUn
     harmed = recorded and await harmed_sagas(tool, *recorded, absent_at=absent.get(step.call.step_no))
     if harmed and await finds_effect(tool, loaded.call, loaded.args) is not False:
         raise UndoConflict(min(harmed.values()), NOT_UNDOABLE)
-    if await probe_shows_another(tool, loaded.call, loaded.args, loaded.result):
+    if await probe_shows_another(tool, as_forward_call(loaded.call), loaded.args, loaded.result):
         raise UndoConflict(ANOTHER_EFFECT, NOT_UNDOABLE)
 
 
@@ -333,7 +334,7 @@ async def _look_at_provider(
             return UndoPreview(is_gone=True, may_have_changed=True)
     # The other effect may be that of a newer call, which the same job undoes first.
     equal_calls = (call.baseline.lock,) if call.baseline and not tool.undo_names_effect else ()
-    obstacle = ANOTHER_EFFECT if await probe_shows_another(tool, call, args, result) else ""
+    obstacle = ANOTHER_EFFECT if await probe_shows_another(tool, as_forward_call(call), args, result) else ""
     return UndoPreview(has_looked=tool.undoable is not None, obstacle=obstacle, changes=equal_calls)
 
 

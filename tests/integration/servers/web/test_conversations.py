@@ -1,6 +1,7 @@
 """Turns without a saga, and conversations without a workflow."""
 
 import json
+import sqlite3
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
 from dataclasses import replace
@@ -186,13 +187,13 @@ async def test_an_idle_conversation_is_closed_and_erased(
         closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
         closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
     ):
-        salt = salts.get_or_create([f"{idle.session}/t1"])
         async with RedisConnection("redis://127.0.0.1:1") as unavailable:
             with pytest.raises(ErasureRefused, match="Redis"):
                 await forget(idle.client, unavailable, salts, threads, user="ada", tenant=idle.tenant)
         with pytest.raises(SessionClosed):
             await idle.say(SendMessageRequest(text="hello again", by="ada"))
-        assert salts.get_or_create(salt) == salt
+        with closing(sqlite3.connect(tmp_path / SALTS_FILE)) as database:
+            assert (f"{idle.session}/t1",) in database.execute("SELECT saga FROM audit_salts").fetchall()
 
         async with RedisConnection(page_valkey.url, PATIENT) as redis:
             await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
