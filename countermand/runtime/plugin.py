@@ -31,7 +31,7 @@ from countermand.runtime.interceptors import (
     BlockedLoopWatchdog,
     EmptySignalAndUpdateFilter,
 )
-from countermand.runtime.safe_replays import WorkflowEvictor, replay_safe_runner
+from countermand.runtime.safe_replays import replay_safe_runner
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
 from countermand.runtime.worker_versioning import upgrading_runner
 from countermand.saga.audit.log import AuditLog
@@ -226,7 +226,6 @@ class CountermandPlugin(SimplePlugin):
 
         config = super().configure_worker(config)
         self._set_runners(config)
-        config["interceptors"] = [*config.get("interceptors", ()), WorkflowEvictor()]
 
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
@@ -283,7 +282,6 @@ class CountermandPlugin(SimplePlugin):
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 mark_as_shut_down(worker)
                 raise
-            WorkflowEvictor.attach_to(worker)
             stack.enter_context(self._watchdog.watching())
             await stack.enter_async_context(self.graphs.hosting(worker.client))
             await stack.enter_async_context(sweeping(worker.client, worker.task_queue))

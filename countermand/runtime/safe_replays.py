@@ -1,25 +1,15 @@
-"""A workflow runner that works around two faults of Temporal, which make a workflow differ from its own replay.
+"""A workflow runner that works around two faults of Temporal's SDK, which make a workflow differ from its own replay.
 
-Both were seen with server 1.31 and SDK 1.38, and affect any workflow. ``tests/system/runtime/test_safe_replays.py``
-provokes them.
+Both affect any workflow. ``tests/system/runtime/test_safe_replays.py`` provokes them.
 
-**A delayed query.** A query waits while the workers are down, busy or throttled. Its worker then gets the history as it
-is by now, with events that no workflow task has delivered, and applies them to the workflow in its cache:
+**Reapplied messages.** After a reset, one task may bring an update and then a signal. The SDK handles them in that
+order, but a replay always handles a task's signals first. So the runner does that too.
 
-- A timer has fired. Its code runs early, and sends its commands ahead of those of an update in the same task. A replay
-  handles the update first, and so fails with a nondeterminism error, every time.
-- An update has scheduled a task, and is then rejected. Temporal discards that task, and gives its event's id to the
-  next event. The worker skips that one, so a saga may never notice that its lease has run out.
-
-So a workflow that has got events from a query is evicted from the cache, and its next task replays it. The price is
-that an idle workflow which is not in the cache is replayed for each query.
-
-**Merged tasks** (temporalio/sdk-rust#1146). A task delivers an activity's result, and has no commands. The next task
-brings an update to a worker that has to replay the workflow. That worker takes both tasks for one, and handles the
-update before the result. A later replay separates them, but only if the task's first event accepts the update.
-
-So such a task gets a marker as its first event. Every replay then merges the tasks as that worker has. This misses a
-worker that still has the workflow in its cache, but has not run the first of the two tasks.
+**Merged tasks** (temporalio/sdk-rust#1146), only in a run that an SDK before 1.39 has begun. A task delivers an
+activity's result, and has no commands. The next task brings an update to a worker that has to replay the workflow. That
+worker takes both tasks for one, and handles the update before the result. A later replay separates them, but only if
+the task's first event accepts the update. So such a task gets a marker as its first event, and every replay then merges
+the tasks as that worker has.
 
 The runner also holds the workflows of Countermand 0.4 and 0.5, which today's code would continue wrongly.
 """
@@ -27,61 +17,29 @@ The runner also holds the workflows of Countermand 0.4 and 0.5, which today's co
 import dataclasses
 from typing import cast, override
 
-from temporalio.worker import (
-    Interceptor,
-    UnsandboxedWorkflowRunner,
-    Worker,
-    WorkflowInstance,
-    WorkflowInstanceDetails,
-    WorkflowInterceptorClassInput,
-    WorkflowRunner,
-)
+from temporalio.worker import UnsandboxedWorkflowRunner, WorkflowInstance, WorkflowInstanceDetails, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 
 from countermand.runtime.temporal_internals import (
     Activation,
     Completion,
     accepts_update,
-    evict_workflow,
     failed_task,
     has_recorded_marker,
-    is_direct_query,
     is_query,
     prepend_marker,
+    put_updates_last,
+    sdk_release_of,
 )
 from countermand.saga.model.earlier_releases import is_from_before_0_6
-
-_EVICT = "countermand.evict_workflow"
 
 _HELD = (
     "Countermand 0.4 or 0.5 has started this workflow, so this release holds it unchanged: if it is still running, let "
     "a worker of that release finish it (see docs/compatibility.md)"
 )
 
-_FIRST_TASK_STARTED = 3
-"""The history's length when a new workflow's first task starts."""
-
-
-class WorkflowEvictor(Interceptor):
-    """Gives the workflows of one worker a function that evicts them. It reaches them inside the sandbox too."""
-
-    def __init__(self) -> None:
-        self._worker: Worker | None = None
-
-    @classmethod
-    def attach_to(cls, worker: Worker) -> None:
-        """Tell a worker's evictor which worker it serves. The interceptor has to exist before the worker does."""
-        for interceptor in worker.config(active_config=True).get("interceptors", ()):
-            if isinstance(interceptor, cls):
-                interceptor._worker = worker  # noqa: SLF001 - an instance of this class
-
-    @override
-    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
-        input.unsafe_extern_functions[_EVICT] = self._evict
-
-    def _evict(self, run_id: str) -> None:
-        if self._worker is not None:
-            evict_workflow(self._worker, run_id)
+_KEEPS_TASKS_APART = (1, 39)
+"""The first release of the SDK whose runs never merge two tasks."""
 
 
 class ReplaySafeWorkflowRunner(UnsandboxedWorkflowRunner):
@@ -106,10 +64,9 @@ class _WatchedWorkflow:
 
     def __init__(self, inner: WorkflowInstance, details: WorkflowInstanceDetails) -> None:
         self._inner = inner
-        self._details = details
         self._is_held = is_from_before_0_6(details.info.typed_search_attributes)
-        # The history's length at the last task that this worker has run, unless events were replayed since.
-        self._length_at_task: int | None = None
+        self._begun_by: tuple[int, ...] | None = None
+        self._has_run_task = False
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._inner, name)
@@ -120,20 +77,21 @@ class _WatchedWorkflow:
             # Temporal retries a failed task, so the workflow waits unchanged for another worker.
             return failed_task(_HELD)
         if is_query(activation):
-            if is_direct_query(activation) and activation.history_length != self._length_at_task:
-                self._details.extern_functions[_EVICT](activation.run_id)
             return self._inner.activate(activation)
+        if not activation.is_replaying:
+            put_updates_last(activation)
+        self._begun_by = self._begun_by or sdk_release_of(activation) or _KEEPS_TASKS_APART
 
         completion = self._inner.activate(activation)
         marker = f"countermand.task-{activation.history_length}"
-        needs_marker = self._may_merge_tasks(activation) and accepts_update(completion)
+        needs_marker = self._begun_by < _KEEPS_TASKS_APART and self._may_have_merged_tasks(activation)
         # A replay repeats the marker, because its name counts towards the size limit of ``TemporalChangeVersion``.
-        if needs_marker or has_recorded_marker(activation, marker):
+        if (needs_marker and accepts_update(completion)) or has_recorded_marker(activation, marker):
             prepend_marker(completion, marker)
-        self._length_at_task = None if activation.is_replaying else activation.history_length
+        self._has_run_task = not activation.is_replaying
         return completion
 
-    def _may_merge_tasks(self, activation: Activation) -> bool:
+    def _may_have_merged_tasks(self, activation: Activation) -> bool:
         """Whether an activation ends a replay, and may have the events of an earlier task besides its own."""
-        ends_replay = self._length_at_task is None and not activation.is_replaying
-        return ends_replay and len(activation.jobs) > 1 and activation.history_length > _FIRST_TASK_STARTED
+        ends_replay = not self._has_run_task and not activation.is_replaying
+        return ends_replay and len(activation.jobs) > 1

@@ -5,6 +5,7 @@ release has done so. Each definition below says why no public API serves.
 """
 
 import dataclasses
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from functools import partial
@@ -46,14 +47,6 @@ def mark_as_shut_down(worker: Worker) -> None:
     worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def evict_workflow(worker: Worker, run_id: str) -> None:
-    """Drop a workflow from a worker's cache, before its next task. It may be called on any thread.
-
-    The only public way is to fail an activation, which would fail the query that is being answered.
-    """
-    worker._bridge_worker.request_workflow_eviction(run_id)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-
-
 # ``WorkflowInstance.activate`` is public, but its argument and its result are messages of the SDK's core.
 
 Activation = WorkflowActivation
@@ -65,9 +58,14 @@ def is_query(activation: Activation) -> bool:
     return any(job.HasField("query_workflow") for job in activation.jobs)
 
 
-def is_direct_query(activation: Activation) -> bool:
-    """Whether an activation is a query that has come by itself, and not along with a workflow task."""
-    return any(job.query_workflow.query_id == "legacy_query" for job in activation.jobs)
+def sdk_release_of(activation: Activation) -> tuple[int, ...]:
+    """The major and minor version of the SDK that has last completed a task of the run; empty if none has."""
+    return tuple(map(int, re.findall(r"\d+", activation.last_sdk_version)[:2]))
+
+
+def put_updates_last(activation: Activation) -> None:
+    """Have an activation's updates handled after its signals. The SDK handles both before any other job."""
+    activation.jobs.sort(key=lambda job: job.HasField("do_update"))
 
 
 def has_recorded_marker(activation: Activation, name: str) -> bool:

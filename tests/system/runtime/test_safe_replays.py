@@ -1,4 +1,4 @@
-"""The faults of Temporal that ``runtime/safe_replays.py`` works around."""
+"""Workflows match their replays: where ``runtime/safe_replays.py`` sees to that, and where the SDK has to."""
 
 import asyncio
 import uuid
@@ -8,12 +8,19 @@ from typing import Any
 
 import pytest
 from temporalio import workflow
+from temporalio.api.command.v1 import Command, StartTimerCommandAttributes
+from temporalio.api.enums.v1 import CommandType
+from temporalio.api.sdk.v1 import WorkflowTaskCompletedMetadata
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import PollWorkflowTaskQueueRequest, RespondWorkflowTaskCompletedRequest
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Replayer, Worker
 
 with workflow.unsafe.imports_passed_through():
     from countermand import CountermandPlugin, Toolset
     from countermand.testing.servers import until
+    from tests.support.sagas.resetting import reset, reset_points
+    from tests.support.servers.tcp_proxy import tcp_proxy
 
 PAUSE = timedelta(seconds=5)
 
@@ -98,6 +105,48 @@ class Inbox:
         return self._is_due
 
 
+@workflow.defn
+class Mailbox:
+    """Its command depends on which message has come first."""
+
+    def __init__(self) -> None:
+        self._received: list[str] = []
+
+    @workflow.run
+    async def run(self) -> None:
+        await workflow.wait_condition(lambda: len(self._received) == 2)
+        if self._received[0] == "update":
+            workflow.upsert_memo({"update_first": True})
+
+    @workflow.signal
+    def drop(self) -> None:
+        self._received.append("signal")
+
+    @workflow.update
+    def hand_in(self) -> None:
+        self._received.append("update")
+
+
+async def begin_with_sdk_1_38(client: Client, queue: str, pause: timedelta) -> None:
+    """Complete a workflow's first task as that release would. Its flags decide how the whole run is read."""
+    service = client.workflow_service
+    poll = PollWorkflowTaskQueueRequest(namespace=client.namespace, task_queue=TaskQueue(name=queue))
+    task = await service.poll_workflow_task_queue(poll)
+    timer = StartTimerCommandAttributes(timer_id="1")
+    timer.start_to_fire_timeout.FromTimedelta(pause)
+    sleep = Command(command_type=CommandType.COMMAND_TYPE_START_TIMER, start_timer_command_attributes=timer)
+    sdk = WorkflowTaskCompletedMetadata(core_used_flags=[1, 2, 3], sdk_name="temporal-python", sdk_version="1.38.0")
+    await service.respond_workflow_task_completed(
+        RespondWorkflowTaskCompletedRequest(
+            namespace=client.namespace, task_token=task.task_token, commands=[sleep] if pause else [], sdk_metadata=sdk
+        )
+    )
+
+
+async def replay_without_plugin(client: Client, handle: WorkflowHandle[Any, Any], kind: type) -> None:
+    await Replayer(workflows=[kind], data_converter=client.data_converter).replay_workflow(await handle.fetch_history())
+
+
 async def wait_for_event(handle: WorkflowHandle[Any, Any], attributes: str) -> None:
     async def has_event() -> bool:
         return any(event.HasField(attributes) for event in (await handle.fetch_history()).events)  # pyright: ignore[reportArgumentType]
@@ -114,6 +163,8 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
     handles = [
         await temporal_local.start_workflow(reminder.run, id=f"{queue}/{n}", task_queue=queue) for n in range(16)
     ]
+    for _ in handles[::2]:
+        await begin_with_sdk_1_38(temporal_local, queue, PAUSE)
     async with Worker(temporal_local, task_queue=queue, workflows=[reminder]):
         await asyncio.gather(*(wait_for_event(handle, "timer_started_event_attributes") for handle in handles))
 
@@ -125,13 +176,12 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
         slept = [await handle.result() for handle in handles]
 
     for handle in handles:
-        await Replayer(workflows=[reminder], data_converter=temporal_local.data_converter).replay_workflow(
-            await handle.fetch_history()
-        )
+        await replay_without_plugin(temporal_local, handle, reminder)
     assert min(slept) >= PAUSE.total_seconds()
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("is_old_run", [False, True])
 @pytest.mark.parametrize(
     ("pause", "patch"),
     [
@@ -141,11 +191,13 @@ async def test_a_delayed_query_changes_neither_the_history_nor_the_clock(
     ],
 )
 async def test_a_new_worker_takes_an_update_after_a_task_without_commands(
-    temporal_local: Client, pause: float, patch: str
+    temporal_local: Client, pause: float, patch: str, is_old_run: bool
 ) -> None:
     queue = f"inbox-{uuid.uuid4().hex}"
+    handle = await temporal_local.start_workflow(Inbox.run, pause, id=queue, task_queue=queue)
+    if is_old_run:
+        await begin_with_sdk_1_38(temporal_local, queue, timedelta(seconds=pause))
     async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
-        handle = await temporal_local.start_workflow(Inbox.run, pause, id=queue, task_queue=queue)
         if pause:
             # A task is merged only if the one before it had no commands either.
             await wait_for_event(handle, "timer_started_event_attributes")
@@ -158,19 +210,60 @@ async def test_a_new_worker_takes_an_update_after_a_task_without_commands(
 
     replayer = Replayer(workflows=[Inbox], plugins=[CountermandPlugin(Toolset())])
     await replayer.replay_workflow(await handle.fetch_history())
+    if not is_old_run:
+        await replay_without_plugin(temporal_local, handle, Inbox)
 
 
-async def test_a_workflow_stays_in_the_cache_only_if_a_task_has_loaded_it(temporal_local: Client) -> None:
+async def test_a_worker_takes_an_update_after_another_has_run_a_task_without_commands(temporal_local: Client) -> None:
+    queue = f"inbox-{uuid.uuid4().hex}"
+    handle = await temporal_local.start_workflow(Inbox.run, 4, id=queue, task_queue=queue)
+    async with tcp_proxy(int(temporal_local.service_client.config.target_host.rpartition(":")[2])) as proxy:
+        plugins = [CountermandPlugin(Toolset())]
+        distant = await Client.connect(f"127.0.0.1:{proxy.port}", namespace=temporal_local.namespace, plugins=plugins)
+        takeover = timedelta(seconds=1)
+        async with Worker(
+            distant, task_queue=queue, workflows=[Inbox], sticky_queue_schedule_to_start_timeout=takeover
+        ):
+            await wait_for_event(handle, "timer_started_event_attributes")
+            await handle.signal(Inbox.nudge)
+            await handle.query(Inbox.is_due)
+            # This worker keeps the workflow in its cache, while another one runs the timer's task.
+            proxy.cut()
+            async with Worker(temporal_local, task_queue=queue, workflows=[Inbox]):
+                await until(lambda: handle.query(Inbox.is_due))
+            proxy.heal()
+
+            await handle.execute_update(Inbox.read, "")
+            await handle.result()
+
+    await replay_without_plugin(temporal_local, handle, Inbox)
+
+
+async def test_a_reset_that_reapplies_an_update_and_then_a_signal_replays(temporal_local: Client) -> None:
+    queue = f"mailbox-{uuid.uuid4().hex}"
+    async with Worker(temporal_local, task_queue=queue, workflows=[Mailbox]):
+        handle = await temporal_local.start_workflow(Mailbox.run, id=queue, task_queue=queue)
+        await wait_for_event(handle, "workflow_task_completed_event_attributes")
+        await handle.execute_update(Mailbox.hand_in)
+        await handle.signal(Mailbox.drop)
+        await handle.result()
+        points, run_id = await reset_points(temporal_local, queue)
+
+        again = temporal_local.get_workflow_handle(queue, run_id=await reset(temporal_local, queue, run_id, points[0]))
+        await again.result()
+
+    await replay_without_plugin(temporal_local, again, Mailbox)
+
+
+async def test_twenty_queries_at_once_replay_a_workflow_once(temporal_local: Client) -> None:
     queue = f"idle-{uuid.uuid4().hex}"
     handle = await temporal_local.start_workflow(Idle.run, id=queue, task_queue=queue)
+    async with Worker(temporal_local, task_queue=queue, workflows=[Idle]):
+        await handle.query(Idle.ping)
+    del loads[queue]
 
-    async def loads_after_three_queries() -> int:
-        async with Worker(temporal_local, task_queue=queue, workflows=[Idle]):
-            for _ in range(3):
-                await handle.query(Idle.ping)
-        return loads.pop(queue)
+    async with Worker(temporal_local, task_queue=queue, workflows=[Idle]):
+        await asyncio.gather(*(handle.query(Idle.ping) for _ in range(20)))
 
-    # The first worker runs the workflow's task. The second has only the queries' histories, which it can't trust.
-    assert await loads_after_three_queries() == 1
-    assert await loads_after_three_queries() == 3
+    assert loads[queue] == 1
     await handle.terminate()
