@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 import httpx2
 from authlib.common.errors import AuthlibBaseError
@@ -55,6 +56,13 @@ class SignInAttempt(BaseModel):
     code_verifier: str
 
 
+class ProviderSignIn(NamedTuple):
+    """A user whom the provider has just confirmed, and the token with which to ask again, if it has issued one."""
+
+    user: AuthenticatedUser
+    refresh_token: str
+
+
 class IdentityProvider:
     """The provider of the settings ``oidc_*``. It is first contacted when it is needed."""
 
@@ -91,14 +99,22 @@ class IdentityProvider:
             started = await self._client.create_authorization_url(callback)
         return started["url"], SignInAttempt.model_validate(started)
 
-    async def finish_sign_in(self, callback: str, code: str, attempt: SignInAttempt) -> AuthenticatedUser:
+    async def finish_sign_in(self, callback: str, code: str, attempt: SignInAttempt) -> ProviderSignIn:
         """Exchange an authorization code for an ID token and return its user. Raises as ``verify`` does."""
         with self._errors():
             tokens = await self._client.fetch_access_token(callback, code=code, code_verifier=attempt.code_verifier)
             claims = await self._claims(tokens.get("id_token", ""), self._settings.oidc_client_id)
             if claims.get("nonce") != attempt.nonce:
                 raise NotSignedIn("the provider's answer belongs to another sign-in: try again")
-            return self._user(claims)
+            return ProviderSignIn(self._user(claims), tokens.get("refresh_token", ""))
+
+    async def refresh(self, refresh_token: str) -> ProviderSignIn:
+        """Ask for a new ID token, which has the user's current role. Raises as ``verify`` does."""
+        with self._errors():
+            tokens = await self._client.fetch_access_token(grant_type="refresh_token", refresh_token=refresh_token)
+            claims = await self._claims(tokens.get("id_token", ""), self._settings.oidc_client_id)
+            # A provider that does not rotate its refresh tokens sends none.
+            return ProviderSignIn(self._user(claims), tokens.get("refresh_token", refresh_token))
 
     async def _claims(self, token: str, audience: str) -> dict[str, JsonValue]:
         """Check a JWT's signature, issuer, audience and expiry, and return its claims."""

@@ -1,7 +1,7 @@
 """The browsers that are signed in. All replicas share this list, so signing out ends a session on each of them.
 
 It is in the database, since losing Redis must neither end nor revive a session. A row names no user and grants
-nothing: a browser also needs the cookie that the server has signed.
+nothing: a browser also needs the cookie that the server has encrypted.
 """
 
 import secrets

@@ -149,6 +149,7 @@ ENDPOINTS = (
     public("POST /webhooks/stripe", stripe_webhook),
     public("GET /api/login", sign_in.methods),
     public("POST /api/login", sign_in.with_token),
+    public("POST /api/login/renew", sign_in.renew),
     public("POST /api/logout", sign_in.sign_out),
     public("GET /auth/login", sign_in.to_provider),
     public(f"GET {sign_in.CALLBACK}", sign_in.from_provider),

@@ -23,7 +23,7 @@ class SiteContext:
         template: The ``ChatClient`` whose graph, model and options are used for everything that the page starts.
         feed: The sessions' feed.
         access: Authenticates users and enforces their quotas.
-        secret: Signs the cookies.
+        secret: Encrypts the cookies.
         sign_ins: The sessions of the browsers that are signed in.
         callback_secret: Verifies callback URLs.
         hosts: The names and addresses under which the page is served.

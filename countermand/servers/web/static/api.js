@@ -5,6 +5,10 @@ export const data = new Map();
 
 let source = null;
 let following = "";
+let renewal = null;
+
+/** Milliseconds between two renewals of the session, which the server requires every five minutes. */
+const RENEW_EVERY = 120_000;
 
 /** Follow these topics instead of the earlier ones; `changed` is called after every change.
  * `lost` gets the reason while there is no connection, and null when there is one again. */
@@ -21,6 +25,8 @@ function connect(changed, lost) {
   source?.close();
   source = new EventSource(`/api/live?${following}`);
   source.onopen = () => lost(null);
+  // A stream keeps the cookie with which it was opened, and would end with that.
+  renewal ??= setInterval(async () => !document.hidden && (await renewed()) && connect(changed, lost), RENEW_EVERY);
   source.onerror = async ({ target }) => {
     if (target.readyState !== EventSource.CLOSED) return lost({});
     // The browser has given up, and does not say why.
@@ -45,7 +51,7 @@ function connect(changed, lost) {
 
 async function refusal(url) {
   try {
-    const response = await fetch(url);
+    const response = await send(url);
     await (response.ok ? response.body.cancel() : read(response));
     return {};
   } catch (error) {
@@ -72,10 +78,23 @@ export async function get(path) {
 export const NO_RESPONSE = "The server did not respond, so it may or may not have got this. Check your connection, and try again.";
 
 async function request(path, options) {
-  const response = await fetch(`/api/${path}`, options).catch(() => {
+  const response = await send(`/api/${path}`, options).catch(() => {
     throw new Error(NO_RESPONSE);
   });
   return read(response);
+}
+
+/** Send a request, and again if the session had to be renewed. A request that gets a 401 has had no effect. */
+async function send(url, options) {
+  const response = await fetch(url, options);
+  return response.status === 401 && (await renewed()) ? fetch(url, options) : response;
+}
+
+/** Let the identity provider confirm the user. Tabs take turns, since it may accept each refresh token only once. */
+async function renewed() {
+  const renew = () => fetch("/api/login/renew", { method: "POST" }).then(({ ok }) => ok, () => false);
+  // Browsers have locks only with TLS, and on localhost.
+  return navigator.locks?.request("renewal", renew) ?? renew();
 }
 
 async function read(response) {

@@ -42,6 +42,7 @@ PUBLIC = {
     *(f"GET {page}" for page in PAGES),
     "GET /static/{file}",
     *("GET /api/login", "POST /api/login", "POST /api/logout", "GET /auth/login", "GET /auth/callback"),
+    "POST /api/login/renew",
 }
 
 OF_REVOCATIONS = {

@@ -1,18 +1,21 @@
 """Customers and an approver, signed in by an OpenID Connect provider that is not ours."""
 
 import asyncio
+import time
 import uuid
 from collections.abc import Generator
 from contextlib import AsyncExitStack
 
 import httpx2
 import pytest
+import time_machine
 from playwright.async_api import Browser, Page, expect
 
 from countermand import Policy
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.oidc import IdentityProvider
 from countermand.servers.access.users import RequestQuotas
+from countermand.servers.web.sign_in import ROLE_SECONDS
 from countermand.settings import Settings
 from tests.support.servers.oidc_provider import oidc_provider
 from tests.support.servers.web_servers import DEADLINE, ORDER, Served, with_policy
@@ -96,3 +99,37 @@ async def test_a_sign_in_works_once_and_only_in_the_browser_that_began_it(
         assert "code_challenge_method=S256" in form
         assert [(await browser.get(callback)).status_code for browser in (victim, bob, bob)] == [401, 303, 401]
         assert [(await browser.get(f"{shop.url}/api/me")).status_code for browser in (victim, bob)] == [401, 200]
+
+
+@pytest.mark.parametrize(("later", "role"), [("approver", "approver"), ("viewer", "viewer"), (None, None)])
+async def test_a_page_has_the_role_that_its_user_had_within_the_last_five_minutes(
+    browser: Browser, served: Served, access: AccessControl, later: str | None, role: str | None
+) -> None:
+    async with with_policy(served, Policy(), access) as shop, await browser.new_context(base_url=shop.url) as context:
+        await context.route("https://**", lambda route: route.abort())  # the provider's style sheet
+        page = await context.new_page()
+        await page.goto("/")
+        await page.get_by_role("button", name="Sign in with your account").click()
+        await page.wait_for_url("**/authorize?*")
+        issuer = page.url.partition("/oauth2")[0]
+        await page.get_by_role("button", name="grace").first.click()
+        await expect(page.locator(".user")).to_contain_text("approver")
+        await context.request.put(f"{issuer}/users/grace", data={"role": later})
+        old_cookies = {cookie["name"]: cookie["value"] for cookie in await context.cookies(shop.url)}
+
+        with time_machine.travel(time.time() + ROLE_SECONDS):
+            async with httpx2.AsyncClient(cookies=old_cookies) as without_renewal:
+                assert (await without_renewal.get(f"{shop.url}/api/audit")).status_code == 401
+            await page.reload()
+            await expect(page.locator(".user" if role else ".login")).to_contain_text(role or "Sign in")
+
+
+async def test_a_session_that_was_signed_out_is_not_renewed(served: Served, access: AccessControl) -> None:
+    async with with_policy(served, Policy(), access) as shop, httpx2.AsyncClient(base_url=shop.url) as bob:
+        form = (await bob.get("/auth/login")).headers["location"]
+        await bob.get((await bob.post(form, data={"sub": "bob"})).headers["location"])
+        assert (await bob.post("/api/login/renew")).status_code == 200
+
+        async with httpx2.AsyncClient(base_url=shop.url, cookies=dict(bob.cookies)) as copy:
+            await bob.post("/api/logout")
+            assert (await copy.post("/api/login/renew")).status_code == 401
