@@ -13,10 +13,12 @@ deltas, which omit the messages that a newer checkpoint also contains::
     turn 3    the whole state                                     the next turn reads this one row
 
 A worker can stall in the middle of a write, and finish it after another worker has taken its turn over. The database
-rejects that write by its ``FencingToken``. If the conversation was erased meanwhile, a tombstone rejects it.
+rejects that write by its ``FencingToken``. If the conversation was erased meanwhile, a tombstone rejects it, and no
+other conversation gets that name until the tombstone expires.
 """
 
 import asyncio
+import math
 import threading
 from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -71,7 +73,7 @@ _MAX_BYTES = 2**29
 _DELETE_BATCH_SIZE = 100
 
 _TOMBSTONE = ""
-"""The issuer of the fence that marks a thread as erased."""
+"""The issuer of the fence that marks a thread as erased. Its number is the time of that, in minutes since 1970."""
 
 # Checkpoints are ordered by their ids, byte by byte.
 _Key = Text().with_variant(Text(collation="C"), "postgresql")
@@ -108,7 +110,7 @@ class _WriteRow(_CheckpointTables):
 
 
 class _FenceRow(_CheckpointTables):
-    """The highest ``FencingToken`` that has been used."""
+    """The highest ``FencingToken`` that has been used, whose ``issuer`` is its thread; or a tombstone."""
 
     __tablename__ = "thread_fences"
 
@@ -134,14 +136,20 @@ class ThreadErased(CountermandError):
     """A write was rejected, because its thread has been erased."""
 
 
+class ThreadTakenOver(CountermandError):
+    """A write was rejected, because a later run has its thread."""
+
+    def __init__(self, thread: str) -> None:
+        super().__init__(f"another run has taken over the thread {thread}")
+
+
 class FencingToken(NamedTuple):
-    """A writer's right to a thread, which ends when a higher number of the same issuer is used.
+    """A writer's right to a thread, which ends when a higher number is used.
 
     See Kleppmann, *Designing Data-Intensive Applications*, chapter 8, "Fencing tokens".
     """
 
     thread: str
-    issuer: str
     number: int
 
 
@@ -262,15 +270,23 @@ class SqlCheckpointer(ThreadedCheckpointer):
         self._engine.dispose()
 
     def with_token(self, token: FencingToken) -> Self:
-        """Return a copy whose writes raise ``CountermandError`` once a higher token is used. It shares connections."""
+        """Return a copy whose writes raise ``ThreadTakenOver`` once a higher token is used. It shares connections."""
         fenced = copy(self)
         fenced._token = token  # noqa: SLF001 - a copy of this object
         return fenced
 
-    def fence_earlier_writers(self) -> None:
-        """Use the token now. Afterwards, each write with a lower one is either readable, or will never be stored."""
-        with self._writing():
-            return
+    def highest_token(self, thread: str) -> int:
+        """Return the number of the highest token that was used for a thread; 0 if none was."""
+        with reading(self._engine) as connection:
+            return connection.scalar(select(_FenceRow.number).filter_by(thread=thread, issuer=thread)) or 0
+
+    def take_over(self, token: FencingToken, *, replacing: int) -> bool:
+        """Use a token now if ``replacing`` is still the highest, and return whether it was.
+
+        Afterwards, each write with a lower token is either readable, or will never be stored.
+        """
+        with self._writing() as connection:
+            return self._use(token._replace(number=replacing), connection) and self._use(token, connection)
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
@@ -434,13 +450,15 @@ class SqlCheckpointer(ThreadedCheckpointer):
             truncate_journal(self._engine)
 
     def add_tombstone(self, thread: str) -> None:
-        """Reject all further checkpoints of a thread that is about to be erased, until ``remove_tombstone``."""
-        self.with_token(FencingToken(thread, _TOMBSTONE, 0)).fence_earlier_writers()
-
-    def remove_tombstone(self, thread: str) -> None:
-        """Let a new thread have the id of an erased one. This also deletes any token that a late writer has used."""
+        """Reject all further checkpoints of a thread that is about to be erased, until ``delete_idle`` allows them."""
+        tombstone = {"thread": thread, "issuer": _TOMBSTONE, "number": math.ceil(datetime.now(UTC).timestamp() / 60)}
         with self._writing() as connection:
-            connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(_ERASED_AMONG)), {"threads": [thread]})
+            connection.execute(self._raise_fence, tombstone)
+
+    def has_tombstone(self, thread: str) -> bool:
+        """Whether a thread was erased, and still rejects all checkpoints."""
+        with reading(self._engine) as connection:
+            return connection.scalar(_ERASED_AMONG, {"threads": [thread]}) is not None
 
     def retire(self, thread: str) -> None:
         """Mark a thread that no turn will continue as idle, so that the next ``delete_idle`` erases it."""
@@ -448,12 +466,18 @@ class SqlCheckpointer(ThreadedCheckpointer):
             connection.execute(update(_CheckpointRow).filter_by(thread=thread).values(written=0))
 
     def delete_idle(self, since: datetime) -> None:
-        """Erase threads with no checkpoint since ``since``. Only whole threads: a checkpoint may need its ancestors."""
+        """Erase threads with no checkpoint since ``since``, and older tombstones.
+
+        Only whole threads are erased, because a checkpoint may need its ancestors.
+        """
         last_written = func.max(_CheckpointRow.written)
         idle = select(_CheckpointRow.thread).group_by(_CheckpointRow.thread).having(last_written < since.timestamp())
         with reading(self._engine) as connection:
             threads = connection.scalars(idle).all()
         self.delete_threads(threads)
+        expired = delete(_FenceRow).filter_by(issuer=_TOMBSTONE).where(_FenceRow.number < since.timestamp() / 60)
+        with self._writing() as connection:
+            connection.execute(expired)
 
     def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
         """Read and decrypt one checkpoint, with the writes of the tasks that have run after it."""
@@ -498,9 +522,13 @@ class SqlCheckpointer(ThreadedCheckpointer):
         # On PostgreSQL, an exclusive transaction would wait for all others that are exclusive, as the audit log's are.
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
             # This locks the fence's row until the commit, so no takeover can come between the check and the write.
-            if self._token is not None and not connection.execute(self._raise_fence, self._token._asdict()).first():
-                raise CountermandError(f"another run has taken over the thread {self._token.thread}")
+            if self._token is not None and not self._use(self._token, connection):
+                raise ThreadTakenOver(self._token.thread)
             yield connection
+
+    def _use(self, token: FencingToken, connection: Connection) -> bool:
+        """Store a token, and return whether no higher one was stored."""
+        return connection.execute(self._raise_fence, {**token._asdict(), "issuer": token.thread}).first() is not None
 
 
 def _serialize(serde: SerializerProtocol, value: object) -> bytes:

@@ -114,7 +114,7 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     """Return the start input of a session, which fixes its graph and model; None if the session does not exist.
 
     Raises:
-        SessionClosed: The name is taken by another workflow, or by the sagas of a batch or an expired conversation.
+        SessionClosed: The name is taken by another workflow, or by a batch, or by an expired or erased conversation.
     """
     from countermand.saga.records.jobs import ownership_of_batch  # noqa: PLC0415 - as below
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
@@ -134,6 +134,8 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     if await ownership_of_batch(client, session) or await records_of(client).ids_in_batch(session):
         raise taken
     if await store.read_turn(session, 1) and not await describe_workflow(client, session):
+        raise taken
+    if await store.was_erased(session):
         raise taken
     # An erased conversation has lost its messages' keys, so a late copy of a message would take effect again.
     if await why_gone(client, turn_id_of(session, 1)) and await records_of(client).erased_sagas(f"{session}/"):
@@ -250,7 +252,6 @@ class ChatClient:
         if await reopen_session(self.client, self.session):
             return
         await read_session(self.client, self.session)
-        await conversations_of(self.client).free_name(self.session)
         start = SessionInput(
             task_queue=self.task_queue,
             graph=self.graph,

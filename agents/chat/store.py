@@ -152,12 +152,12 @@ class ConversationStore(Interceptor):
         """Mark a conversation as about to be erased, so that its workflow is never started again."""
         await self._put(session, _SESSION_NAMESPACE, _ERASURE, None)
 
-    async def free_name(self, session: str) -> None:
-        """Let a new conversation be stored under a name that an erased one may have had."""
+    async def was_erased(self, session: str) -> bool:
+        """Whether an erased conversation has had this name, so that a stalled worker may still write under it."""
         from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - SQLAlchemy would slow every import
 
-        if isinstance(self.checkpointer, SqlCheckpointer):
-            await _despite_failover(partial(self.checkpointer.remove_tombstone, session))
+        store = self.checkpointer
+        return isinstance(store, SqlCheckpointer) and await _despite_failover(partial(store.has_tombstone, session))
 
     async def may_reopen(self, session: str) -> bool:
         """Whether a session that has been idle is still stored, and is not being erased."""

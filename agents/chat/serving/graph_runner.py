@@ -74,7 +74,7 @@ from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.agents.messages import from_json, provider_messages
 from countermand.agents.models.allowed_files import check_model_files
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
+from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer, ThreadTakenOver
 from countermand.cache.values import CachedCheckpoint
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
@@ -88,7 +88,7 @@ from countermand.tools import name_index
 _DESCRIBE_TIMEOUT = timedelta(seconds=30)
 
 _TOKENS_PER_TURN = 100_000
-"""More runs than a saga's history has room for. Run 2 of turn 3 has the fencing token 300,002."""
+"""More runs than a saga's history has room for. The fencing tokens of turn 3 begin with 300,001."""
 
 
 class GraphRunner:
@@ -217,11 +217,7 @@ class _ServedGraphRun:
         self._activity_id = info.activity_id
         self._thread = turn.session or self._workflow.id
         self._store = runner.checkpointer
-        if isinstance(self._store, SqlCheckpointer):
-            # A reset rewinds the numbers of a line's runs, so they are only comparable within one run of its workflow.
-            issuer = turn.session or str(info.workflow_run_id)
-            number = turn.turn * _TOKENS_PER_TURN + given.client
-            self._store = self._store.with_token(FencingToken(self._thread, issuer, number))
+        self._is_in_session = saga is not None
         self._tenant = turn.principal.tenant
         self._served = ServedRunState(f"t{turn.turn}", waits_for_model=given.waits_for_model)
         self._transaction = self._begin(saga)
@@ -236,6 +232,8 @@ class _ServedGraphRun:
         self._stream_reader = GraphStreamReader()
 
     async def run(self) -> GraphRunOutput:
+        if isinstance(self._store, SqlCheckpointer):
+            self._store = self._store.with_token(await self._take_thread(self._store))
         resume_from = await self._checkpoint_of_previous_run()
         self._served.continues = bool(resume_from)
         checkpointer = self._checkpointer_at(resume_from or self._turn.thread.checkpoint)
@@ -263,14 +261,31 @@ class _ServedGraphRun:
         )
         return output.model_copy(update={"messages": tuple(messages), "thread": thread})
 
+    async def _take_thread(self, store: SqlCheckpointer) -> FencingToken:
+        """Get a token that no other run has had, and fence off all earlier runs. Raises ``ThreadTakenOver``.
+
+        A reset repeats the numbers of a saga's runs, so only the database can say which token is the next.
+        """
+        before_turn = self._turn.turn * _TOKENS_PER_TURN
+        if self._is_in_session:
+            # A session makes a turn's first run only once, also after a reset. This saves most turns a transaction.
+            return FencingToken(self._thread, before_turn + 1)
+        while True:
+            highest = await asyncio.to_thread(store.highest_token, self._thread)
+            has_later_turn = highest >= before_turn + _TOKENS_PER_TURN
+            # If this run has stalled, the highest token may be that of its successor.
+            if has_later_turn or (highest > before_turn and not await self._is_current()):
+                raise ThreadTakenOver(self._thread)
+            token = FencingToken(self._thread, max(highest + 1, before_turn + self._given.client))
+            if await asyncio.to_thread(store.take_over, token, replacing=highest):
+                return token
+
     async def _checkpoint_of_previous_run(self) -> str:
         """Return the id of the checkpoint at which the turn's previous run stopped; empty if there is none."""
         if self._given.checkpoint is not None:
             return self._given.checkpoint
         # The previous run was lost, so it has not reported its checkpoint. It may even be writing one now.
-        if isinstance(self._store, SqlCheckpointer):
-            await asyncio.to_thread(self._store.fence_earlier_writers)
-        else:
+        if not isinstance(self._store, SqlCheckpointer):
             # LangGraph's interface has no conditional write, so a graph's own checkpointer can't be fenced.
             await asyncio.sleep(TAKEOVER_DELAY)
         return await asyncio.to_thread(last_checkpoint, self._store, self._thread, self._given.name)

@@ -7,7 +7,7 @@ import sqlite3
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 from typing import override
@@ -187,12 +187,11 @@ def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) 
 
 def assert_fences(database: str | Path) -> None:
     with closing(SqlCheckpointer(database, CIPHER)) as saver:
-        stalled = saver.with_token(FencingToken("fenced", "turn 1", 1))
-        successor = saver.with_token(FencingToken("fenced", "turn 1", 2))
-        next_turn = saver.with_token(FencingToken("fenced", "turn 2", 1))
+        stalled, successor, next_turn = (saver.with_token(FencingToken("fenced", number)) for number in (1, 2, 3))
         at = stalled.put(thread("fenced"), empty_checkpoint(), {}, {})
 
-        successor.fence_earlier_writers()
+        assert [saver.take_over(FencingToken("fenced", number), replacing=1) for number in (2, 9)] == [True, False]
+        assert saver.highest_token("fenced") == 2
         with pytest.raises(CountermandError, match="another run has taken over"):
             stalled.put_writes(at, [("hotel", "Ritz")], "choose")
         successor.put_writes(at, [("hotel", "Plaza")], "choose")
@@ -201,16 +200,13 @@ def assert_fences(database: str | Path) -> None:
         (saved,) = saver.list(thread("fenced"))
         assert saved.pending_writes == [("choose", "hotel", "Plaza"), ("extend", "nights", 2)]
 
-        saver.remove_tombstone("fenced")
-        with pytest.raises(CountermandError, match="another run has taken over"):
-            stalled.fence_earlier_writers()
-
         saver.add_tombstone("fenced")
         saver.delete_thread("fenced")
+        saver.delete_idle(datetime.now(UTC) - timedelta(days=1))
         with pytest.raises(CountermandError, match="was erased"):
-            successor.put_writes(at, [("hotel", "Plaza")], "choose")
-        saver.remove_tombstone("fenced")
-        stalled.put(thread("fenced"), empty_checkpoint(), {}, {})
+            next_turn.put_writes(at, [("hotel", "Plaza")], "choose")
+        saver.delete_idle(datetime.now(UTC) + timedelta(days=1))
+        saver.put(thread("fenced"), empty_checkpoint(), {}, {})
 
 
 def test_a_writer_that_was_replaced_stores_nothing(tmp_path: Path) -> None:

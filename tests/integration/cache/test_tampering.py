@@ -158,7 +158,7 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
         for name in TENANTS:
             thread: RunnableConfig = {"configurable": {"thread_id": name, "checkpoint_ns": name}}
             saver.put_writes(saver.put(thread, empty_checkpoint(), {}, {}), [("city", name)], f"task-{name}", name)
-            saver.with_token(FencingToken(name, "turn", 1)).fence_earlier_writers()
+            saver.take_over(FencingToken(name, 1), replacing=0)
 
     async def is_noticed() -> bool:
         try:

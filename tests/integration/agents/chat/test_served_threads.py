@@ -36,8 +36,9 @@ from temporalio.client import Client
 from countermand import Countermand, CountermandError, Policy, Principal, compensable, read_only
 from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
-from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
+from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH, GraphTurn
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.cache.connection import RedisConnection
@@ -51,6 +52,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
 from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Scripted, chain
+from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
@@ -487,6 +489,48 @@ async def test_a_write_that_stalls_until_its_run_is_replaced_is_not_stored(
 
         assert ((await saying).ending, desk.made) == ("committed", ["flight", "hotel"])
         assert (await chat.asay("What did you say?")).text == "I said: A hotel too."
+
+
+@pytest.mark.real_temporal
+async def test_a_write_that_stalls_until_its_workflow_is_reset_is_not_stored(
+    sagas: Countermand, tmp_path: Path
+) -> None:
+    is_writing, may_write, has_written = threading.Event(), threading.Event(), threading.Event()
+    runs = iter(range(1, 100))
+
+    class StallingCheckpointer(SqlCheckpointer):
+        @override
+        def store(self, rows: Sequence[SerializedRow]) -> None:
+            if not any(b"Run 1." in row.plain for row in rows):
+                super().store(rows)
+                return
+            is_writing.set()
+            may_write.wait()
+            try:
+                super().store(rows)
+            finally:
+                has_written.set()
+
+    def answer(_state: MessagesState) -> dict[str, object]:
+        run = next(runs)
+        if run > 1:
+            may_write.set()
+            has_written.wait()
+        return {"messages": [AIMessage(f"Run {run}.")]}
+
+    client = await sagas.client()
+    with closing(StallingCheckpointer(tmp_path / "threads.db", None)) as store:
+        builder: Any = StateGraph(MessagesState)
+        graph = sagas.serve(builder.add_node(answer).add_edge(START, "answer").compile(store), name="stalling")
+        line = f"{uuid.uuid4().hex}/1"
+        turn = TurnInput(text="go", graph=graph)
+        await client.start_workflow(GraphTurn.run, turn, id=line, task_queue=graph.task_queue)
+        await asyncio.to_thread(is_writing.wait)
+        points, run_id = await reset_points(client, line)
+        await client.get_workflow_handle(line, run_id=await reset(client, line, run_id, points[0])).result()
+
+        assert has_written.is_set()
+        assert "Run 1." not in repr([*store.list(None)])
 
 
 def calling_together(*calls: str, tools: list[Any]) -> Any:

@@ -5,7 +5,7 @@ import sqlite3
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, override
 
@@ -229,7 +229,7 @@ async def test_a_message_that_races_an_erasure_does_not_bring_the_conversation_b
     assert ([*store.checkpointer.list(None)] == []) == is_finished
 
 
-async def test_a_stalled_worker_stores_nothing_in_an_erased_conversation_whose_name_is_free_again(
+async def test_a_stalled_worker_stores_nothing_in_an_erased_conversation_whose_name_is_tried_again(
     idle: ChatClient, page_valkey: RedisServer, tmp_path: Path
 ) -> None:
     store = conversations_of(idle.client)
@@ -241,14 +241,18 @@ async def test_a_stalled_worker_stores_nothing_in_an_erased_conversation_whose_n
     ):
         async with RedisConnection(page_valkey.url, PATIENT) as redis:
             await forget(idle.client, redis, salts, threads, user="ada", tenant=idle.tenant)
+        assert [*threads.list(None)] == []
 
-        stalled = threads.with_token(FencingToken(idle.session, idle.session, 900_001))
+        with pytest.raises(SessionClosed, match="is taken"):
+            await idle.say(SendMessageRequest(text="hello", by="bob"))
+
+        stalled = threads.with_token(FencingToken(idle.session, 900_001))
         with pytest.raises(CountermandError, match="was erased"):
             stalled.put({"configurable": {"thread_id": idle.session}}, empty_checkpoint(), {}, {})
         with pytest.raises(CountermandError, match="was erased"):
             await store.write_turn(idle.session, 1, turn)
-        assert [*threads.list(None)] == []
-        stalled.fence_earlier_writers()
+        assert [*threads.list({"configurable": {"thread_id": idle.session}})] == []
+        threads.delete_idle(datetime.now(UTC) + timedelta(days=1))
 
     again = await idle.result(await idle.say(SendMessageRequest(text="hello", by="ada")))
     assert (again.turn, again.ending) == (1, "no_effect")
