@@ -6,7 +6,8 @@ transaction is invisible to any other thread, where an undo would find nothing t
 A database transaction that began after the call could roll the undo back, and leave the call's row. So only the call's
 own run or block lends its thread, and not from within a later transaction.
 
-Any other undo runs in the background, once the call's transaction has ended. Only Django shows its transactions.
+Any other undo runs in the background, once the call's transaction has ended. Only Django shows the transactions of a
+thread; ``sqlalchemy_transactions.py`` checks an undo afterwards.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 
 from countermand.saga.client.django_transactions import DjangoTransactions
 from countermand.saga.client.loop_bridge import CallerJob, SyncCaller, WaitingCaller, outcome_of
-from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.errors import TransactionOpen
 from countermand.saga.pipeline.attempts import in_thread
 
 
@@ -81,12 +82,12 @@ class CallingThread(NamedTuple):
         return None if caller is None or caller.transactions.has_begun_any_since(self.transactions) else caller
 
     def check_visible(self) -> None:
-        """Raise ``ToolUnavailable`` while other threads can't see what the call has written.
+        """Raise ``TransactionOpen`` while other threads can't see what the call has written.
 
         Waiting here could deadlock, since the transaction may end only after the rollback has returned.
         """
         if self.has_run_code and self.transactions.open:
-            raise ToolUnavailable("the database transaction in which the call was made is still open")
+            raise TransactionOpen
 
 
 class CallerThreads:

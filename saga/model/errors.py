@@ -226,6 +226,14 @@ class ClassifiedFault(ToolUnavailable):
         self.kind = kind
 
 
+class TransactionOpen(ToolUnavailable):
+    """An undo or a probe has to wait for the end of one of the application's database transactions."""
+
+    def __init__(self, message: str = "a database transaction of the call or its undo is still open") -> None:
+        # The caller waits for an undo's first attempts, and may end its transaction only after those.
+        super().__init__(message, retry_after=timedelta(milliseconds=50))
+
+
 class ToolDeclarationError(CountermandError):
     """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it."""
 

@@ -14,9 +14,9 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, Self, cast
@@ -26,6 +26,7 @@ from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.client.caller_threads import CallingThread, thread_of_call
+from countermand.saga.client.sqlalchemy_transactions import UncommittedWrites
 from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
@@ -72,6 +73,7 @@ class CapturedCallContext:
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
     origin: CallingThread | None = None
+    writes: UncommittedWrites = field(default_factory=UncommittedWrites)
     read_error: Exception | None = None
     _held: _CapturedResult | None = None
 
@@ -174,7 +176,7 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
     return replace(
         tool,
         forward=_in_call_context(tool.forward),
-        undo=_in_call_context(_as_running_undo(tool.undo)) if tool.undo else None,
+        undo=_in_call_context(_as_running_undo(tool.undo), UncommittedWrites.undoing) if tool.undo else None,
         undoable=_optional_in_call_context(tool.undoable),
         probe=_optional_in_call_context(tool.probe),
         preview=_optional_in_call_context(tool.preview),
@@ -217,7 +219,10 @@ def _as_running_undo[T](undo: Callable[..., Awaitable[T]]) -> Callable[..., Awai
     return run
 
 
-def _in_call_context[T](function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _in_call_context[T](
+    function: Callable[..., Awaitable[T]],
+    checked: Callable[[UncommittedWrites], AbstractContextManager[object]] = UncommittedWrites.looking,
+) -> Callable[..., Awaitable[T]]:
     """Wrap one of a tool's functions, so that it runs with the context of the call that it is about."""
 
     @wraps(function)
@@ -244,6 +249,7 @@ def _in_call_context[T](function: Callable[..., Awaitable[T]]) -> Callable[..., 
                 # This is where ``ensure_config`` and a ``RunnableConfig`` parameter get their ``configurable``.
                 stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
             stack.enter_context(reading_for_saga())
+            stack.enter_context(checked(context.writes))
             return await function(call, *arguments)
 
     return run

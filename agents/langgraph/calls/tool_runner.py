@@ -121,7 +121,11 @@ class ToolRunner:
         # tool's own, but it says nothing about this call.
         already_handled = sys.exception()
         try:
-            with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.resume_values.for_attempt():
+            with (
+                bound(running_tool, RunningTool(self._transaction, self._tool.name)),
+                self.resume_values.for_attempt(),
+                self.context.writes.calling(),
+            ):
                 yield attempt
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
             raise self._meaning_of(attempt, call, error, already_handled) from None

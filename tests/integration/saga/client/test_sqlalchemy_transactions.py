@@ -1,0 +1,180 @@
+"""An undo is neither blind to a row of SQLAlchemy's open transaction, nor rolled back with a later one."""
+
+import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, event, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, StepContext, compensable
+from countermand.operations import settled
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    item: Mapped[str] = mapped_column(primary_key=True)
+
+
+class Shop:
+    """Its undos ignore a missing row."""
+
+    def __init__(self, file: Path) -> None:
+        self.engine = create_engine(f"sqlite:///{file}")
+        Base.metadata.create_all(self.engine)
+        # Python's driver would otherwise commit at the release of a savepoint.
+        event.listen(self.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+        self.session = scoped_session(sessionmaker(self.engine))
+        self.undos = 0
+
+    @property
+    def orders(self) -> list[str]:
+        with Session(self.engine) as session:
+            return [*session.scalars(select(Order.item))]
+
+    @contextmanager
+    def request(self, end: str) -> Generator[None]:
+        yield
+        getattr(self.session, end)()
+        self.session.remove()
+
+    def add(self) -> None:
+        """Leave the order in the session."""
+        self.session.add(Order(item="lamp"))
+
+    def flush(self) -> None:
+        """Send the order to the database."""
+        self.add()
+        self.session.flush()
+
+    def insert(self) -> None:
+        """Write the order in plain SQL."""
+        self.session.execute(text("insert into orders values ('lamp') returning item")).all()
+
+    def commit(self) -> None:
+        """Commit the order."""
+        self.add()
+        self.session.commit()
+
+    def cancel_in_own_session(self, _call: Call) -> None:
+        with Session(self.engine) as session, session.begin():
+            self._cancel(session)
+
+    def cancel_in_threads_session(self, _call: Call) -> None:
+        is_in_request = self.session.registry.has()
+        with nullcontext() if is_in_request else self.request("commit"):
+            self._cancel(self.session)
+
+    def _cancel(self, session: Any) -> None:
+        self.undos += 1
+        for order in session.scalars(select(Order)).all():
+            session.delete(order)
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Generator[Shop]:
+    shop = Shop(tmp_path / "shop.db")
+    yield shop
+    shop.engine.dispose()
+
+
+@compensable(undo=lambda _: None, idempotent=True, undo_by="fenced_key", max_attempts=1)
+def pay_for_lamp(idempotency_key: str) -> None:
+    """Fail so that the saga rolls back before the call returns."""
+    raise TimeoutError(idempotency_key)
+
+
+def check_out(sagas: Countermand, place: Any, around_payment: Any = nullcontext) -> SagaReport:
+    with suppress(SagaRolledBack), sagas.transaction() as saga:
+        place()
+        with around_payment():
+            pay_for_lamp()
+    assert saga.report is not None
+    return saga.report
+
+
+async def ending(sagas: Countermand, report: SagaReport) -> str:
+    return (await settled(await sagas.client(), report)).state
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+@pytest.mark.parametrize("undo", ["cancel_in_own_session", "cancel_in_threads_session"])
+@pytest.mark.parametrize("write", ["add", "flush", "insert", "commit"])
+def test_an_undo_lasts_however_the_request_ends(
+    sagas: Countermand, shop: Shop, write: str, undo: str, end: str
+) -> None:
+    place = compensable(undo=getattr(shop, undo), undo_by="id")(getattr(shop, write))
+
+    with shop.request(end):
+        report = check_out(sagas, place)
+
+    assert (asyncio.run(ending(sagas, report)), shop.orders) == ("compensated", [])
+    # Only an undo in the call's own transaction, or after its commit, counts at once.
+    counts_at_once = (undo == "cancel_in_own_session") == (write == "commit")
+    assert (report.state, shop.undos) == (("compensated", 1) if counts_at_once else ("compensating", 2))
+
+
+def test_an_undo_is_not_lost_with_a_later_savepoint(sagas: Countermand, shop: Shop) -> None:
+    place = compensable(undo=shop.cancel_in_threads_session, undo_by="id")(shop.flush)
+
+    with shop.request("commit"):
+        report = check_out(sagas, place, shop.session.begin_nested)
+
+    assert (asyncio.run(ending(sagas, report)), shop.orders) == ("compensated", [])
+
+
+def test_a_probe_that_cannot_see_the_write_proves_nothing(sagas: Countermand, shop: Shop) -> None:
+    @compensable(
+        undo=shop.cancel_in_own_session,
+        probe=lambda _: bool(shop.orders),
+        probe_by="key",
+        lands_within=0,
+        max_attempts=1,
+    )
+    def place(step: StepContext) -> None:
+        shop.flush()
+        raise KeyError(step.key)
+
+    with shop.request("commit"):
+        report = check_out(sagas, place)
+
+    assert (asyncio.run(ending(sagas, report)), shop.orders) == ("compensated", [])
+
+
+def test_a_connection_that_commits_at_once_holds_nothing_up(sagas: Countermand, shop: Shop) -> None:
+    engine = create_engine(shop.engine.url, isolation_level="AUTOCOMMIT")
+    with engine.connect() as of_call, engine.connect() as of_undo:
+
+        @compensable(undo=lambda _: of_undo.execute(text("delete from orders")).close())
+        def place() -> None:
+            of_call.execute(text("insert into orders values ('lamp')"))
+
+        report = check_out(sagas, place)
+    engine.dispose()
+
+    assert (report.state, shop.orders) == ("compensated", [])
+
+
+async def test_an_async_request_is_awaited_too(sagas: Countermand, shop: Shop) -> None:
+    engine = create_async_engine(shop.engine.url.set(drivername="sqlite+aiosqlite"))
+    async with AsyncSession(engine) as session, session.begin():
+
+        @compensable(undo=shop.cancel_in_own_session, undo_by="id")
+        async def place() -> None:
+            await session.execute(text("insert into orders values ('lamp')"))
+
+        with suppress(SagaRolledBack):
+            async with sagas.transaction() as saga:
+                await place()
+                await pay_for_lamp.ainvoke({})
+    await engine.dispose()
+
+    assert (await ending(sagas, saga.report), shop.orders) == ("compensated", [])
