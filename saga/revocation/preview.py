@@ -269,6 +269,8 @@ class _MutableProjectedState:
             self.touched[change.ours] = None
         for mark in (*step.changes, *step.uses, *undo_preview.changes, *undo_preview.uses):
             self.touched[mark] = None
+        if not undo_preview.cells:
+            self.touched.update(dict.fromkeys(map(_unpredictable, step.changes)))
 
     def value_of(self, change: ChangedValue) -> str:
         """The value that an undo will find in a field: what these undos leave there, or else today's."""
@@ -279,11 +281,18 @@ class _MutableProjectedState:
         """Why an undo would harm a later saga that these undos leave standing; empty if it would harm none."""
         return next((objection for mark, objection in undo_preview.harmed.items() if mark not in self.touched), "")
 
-    def may_have_set(self, change: ChangedValue) -> bool:
+    def may_have_set(self, change: ChangedValue, objects: Collection[str]) -> bool:
         """Whether the value that an undo will find may be that of one of these steps, as of a bulk update."""
+        if any(_unpredictable(mark) in self.touched for mark in objects):
+            return True
         if change.id in self.values:
             return self.values[change.id] in self.touched
         return value_digest(change.shown.current) in self.touched
+
+
+def _unpredictable(mark: str) -> str:
+    """Marks an object whose fields an undo may change in any way, as the cancellation of an order refills its cart."""
+    return f"{mark}?"
 
 
 def absent_steps(preview: SagaPreview, began: datetime) -> dict[int, datetime]:
@@ -347,7 +356,7 @@ class RevocationPredictor:
         follows_another = any(mark in undone.touched for mark in undo_preview.changes)
 
         changed = [change for change in to_restore if found[change.id] != change.ours]
-        if not all(undone.may_have_set(change) for change in changed):
+        if not all(undone.may_have_set(change, undo_preview.changes) for change in changed):
             return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
         # The undo of an effect that is gone harms nobody.
         is_gone = undo_preview.is_gone or (bool(undo_preview.cells) and not to_restore)

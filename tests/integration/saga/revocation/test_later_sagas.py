@@ -454,10 +454,9 @@ def test_a_saga_that_has_used_an_id_is_seen_although_it_has_ended_first(shop: Sh
     assert "placed" not in shop.provider.orders.values()
 
 
-@pytest.mark.parametrize("by", ["job", "revoke"])
-@pytest.mark.parametrize(("later", "is_revoked"), [("fill check_out", True), ("fill", False)])
-def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str, later: str, is_revoked: bool):
-    cart, orders, lock = {"lamps": 0}, dict[str, int](), uuid.uuid4().hex
+def _with_cart(shop: Shop, lamps: int) -> tuple[dict[str, int], dict[str, int]]:
+    """Give a shop the tools ``fill`` and ``check_out``. Returns the cart, which has so many lamps, and the orders."""
+    cart, orders, lock = {"lamps": lamps}, dict[str, int](), uuid.uuid4().hex
 
     @restorable(
         read=lambda _: dict(cart),
@@ -467,10 +466,13 @@ def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str
         visible_within=timedelta(),
     )
     def fill() -> None:
-        """Put a lamp into the cart."""
+        """Have one lamp in the cart."""
         cart["lamps"] = 1
 
-    @compensable(undo=lambda call: cart.update(lamps=orders.pop(call.key)), undo_by="id", locks=lock)
+    def cancel(call: Call) -> None:
+        cart["lamps"] += orders.pop(call.key)
+
+    @compensable(undo=cancel, undo_by="id", locks=lock)
     def check_out(idempotency_key: str) -> None:
         """Turn the cart into an order."""
         orders[idempotency_key] = cart["lamps"]
@@ -478,6 +480,13 @@ def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str
 
     shop.sagas.add(fill, check_out)
     shop.tools |= {"fill": fill, "check_out": check_out}
+    return cart, orders
+
+
+@pytest.mark.parametrize("by", ["job", "revoke"])
+@pytest.mark.parametrize(("later", "is_revoked"), [("fill check_out", True), ("fill", False)])
+def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str, later: str, is_revoked: bool):
+    cart, orders = _with_cart(shop, 0)
     first = shop.commit("fill check_out")
     shop.commit(later)
 
@@ -486,6 +495,26 @@ def test_no_later_saga_relies_on_a_cart_that_was_checked_out(shop: Shop, by: str
 
     assert shop.sagas.report(first, scope=OPERATOR).state == ("compensated" if is_revoked else "committed")
     assert (cart["lamps"], len(orders)) == (0 if is_revoked else 1, 1)
+
+
+@pytest.mark.parametrize("sagas", [["fill check_out"], ["fill", "check_out"]], ids=["one saga", "two sagas"])
+def test_a_checkout_that_is_undone_first_is_no_conflict_for_its_cart(shop: Shop, sagas: list[str]) -> None:
+    cart, orders = _with_cart(shop, 3)
+    for calls in sagas:
+        shop.commit(calls)
+
+    preview = shop.preview(user="ada")
+
+    assert outcomes(preview) == ["undo"] * len(sagas)
+    assert (outcomes(shop.confirm(preview)), cart, orders) == (["compensated"] * len(sagas), {"lamps": 3}, {})
+
+
+def test_what_a_customer_has_added_since_a_checkout_stays_in_the_cart(shop: Shop) -> None:
+    cart, orders = _with_cart(shop, 3)
+    saga = shop.commit("fill check_out")
+    cart["lamps"] = 5
+
+    assert (shop.revoke(saga), cart, orders) == ("needs_attention", {"lamps": 6}, {})
 
 
 def _agent_of(shop: Shop, **options: Any) -> Any:
