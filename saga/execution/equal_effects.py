@@ -5,6 +5,7 @@ rollback. Other undos come later, when the room may have been booked again::
 
     the undo of a revocation                       its probe must show no booking with another id
     the repeat of an undo that has found nothing   no other saga may have booked that room meanwhile
+    the probe after an undo                        a mere "there is a booking" may mean that of another saga
     the watch for a late request                   a booking that another saga has returned is not the late one
 """
 
@@ -15,7 +16,7 @@ from pydantic import BaseModel, JsonValue
 from temporalio import activity
 from temporalio.client import WorkflowExecution
 
-from countermand.saga.execution.results import is_other_result
+from countermand.saga.execution.results import is_other_result, known_fields
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, bounded_gather, listed, owner_in
 from countermand.saga.ledger.steps import RecordedStep
@@ -59,6 +60,21 @@ async def may_have_been_made_again(call: StepContext) -> bool:
     """Whether a saga that has run since a call may have an equal call in effect."""
     equal_calls = await _equal_calls_since(call)
     return equal_calls is None or bool(equal_calls)
+
+
+async def may_be_later_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
+    """Whether a probe's only record, such as True, would be there for another saga's equal call too."""
+    if tool.probe is None or tool.probe_by not in _FINDS_EQUAL_RECORDS:
+        return False
+    with suppress(StillPending):
+        probed = await tool.probe(call, args)
+        if probed.answer is ProbeAnswer.LANDED and not probed.matches:
+            found = known_fields(probed.result.model_dump(mode="json")) if probed.result else {}
+            later = [
+                step.args | step.result for step in await _equal_calls_since(call) or [] if step.result is not None
+            ]
+            return any(found.items() <= fields.items() for fields in later)
+    return False
 
 
 def without_later_calls(tool: ToolSpec) -> ToolSpec:

@@ -171,5 +171,9 @@ def log_for_saga(warning: str, saga_id: str = "") -> None:
 
 def is_other_result(found: JsonObject, returned: JsonObject) -> bool:
     """Whether a probe's record contradicts a call's result. A field that either lacks, or has as None, does not."""
-    known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
-    return any(returned.get(name) not in (None, found[name]) for name in known)
+    return any(returned.get(name) not in (None, value) for name, value in known_fields(found).items())
+
+
+def known_fields(record: JsonObject) -> JsonObject:
+    """The fields to which a recorded result gives a value."""
+    return {name: value for name, value in record.items() if value is not None and name != EXACT_VALUE}

@@ -28,7 +28,7 @@ from pathlib import Path
 from pydantic import BaseModel
 from temporalio import activity
 
-from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, may_have_been_made_again
+from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, may_be_later_effect, may_have_been_made_again
 from countermand.saga.execution.results import UnserializableResult, result_payload
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput, UndoRecheck
 from countermand.saga.model.backoff import Backoff
@@ -186,7 +186,7 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
     Raises:
         UndoConflict: There is an equal effect, and nothing shows that it is this call's.
     """
-    is_found = await finds_effect(tool, call, args, only_own=True)
+    is_found = await _finds_after_undo(tool, call, args, within=0)
     if is_found is False:
         return UndoOutput(effective=False, evidence="verified")
     is_found_by_id = is_found and call.baseline is not None and call.baseline.is_own_an_id
@@ -225,7 +225,8 @@ async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, 
         if not (found := await finds_effect(tool, call, args, only_own=True)):
             return found
         await asyncio.sleep(pause)
-    return await finds_effect(tool, call, args, only_own=True)
+    is_found = await finds_effect(tool, call, args, only_own=True)
+    return None if is_found and await may_be_later_effect(tool, as_forward_call(call), args) else is_found
 
 
 async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> bool | None:

@@ -5,6 +5,7 @@ import itertools
 import threading
 import uuid
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -23,15 +24,14 @@ SOON = timedelta(milliseconds=300)
 class Hotel:
     """Its cancellation takes a guest's name, and removes the newest booking under it."""
 
-    def __init__(self, sagas: Countermand, probe: str | None = None, lands_within: timedelta = SOON) -> None:
+    def __init__(self, sagas: Countermand, probe: str | None = None, **options: Any) -> None:
         self.sagas = sagas
         self.guest = uuid.uuid4().hex
         self.since = datetime.now(UTC)
         self.bookings: dict[int, dict[str, Any]] = {}
         self._numbers = itertools.count(1)
-        self.tool = compensable(
-            undo=self.cancel, probe=probe and getattr(self, probe), lands_within=lands_within, visible_within=SOON
-        )(self.book)
+        options = {"undo": self.cancel, "lands_within": SOON, "visible_within": SOON} | options
+        self.tool = compensable(probe=probe and getattr(self, probe), **options)(self.book)
         sagas.add(self.tool)
 
     def book(self, guest: str) -> dict[str, Any]:
@@ -46,6 +46,9 @@ class Hotel:
 
     def newest(self, call: Call) -> dict[str, Any] | None:
         return next(reversed(self.all(call).records.values()), None)
+
+    def exists(self, call: Call) -> bool:
+        return self.newest(call) is not None
 
     def all(self, call: Call) -> Matches:
         return Matches({no: each for no, each in self.bookings.items() if each["guest"] == call.args["guest"]})
@@ -170,3 +173,31 @@ async def test_a_watch_tells_the_guests_next_booking_from_a_late_request(
     report = await settled(await sagas.client(), await lost)
 
     assert (report.state, [*hotel.bookings]) == (state, [1, 2] if lands_late else [1])
+
+
+@pytest.mark.parametrize("undo_by", ["values", "id"])
+@pytest.mark.parametrize(("is_booked_again", "state"), [(True, "compensated"), (False, "needs_attention")])
+async def test_only_another_sagas_booking_explains_why_a_probe_still_says_true(
+    tmp_path: Path, undo_by: str, is_booked_again: bool, state: str
+) -> None:
+    def cancel(call: Call) -> None:
+        # Without the second booking, it does nothing, and its probe has to show that.
+        if is_booked_again:
+            hotel.bookings.pop(call.result["booking_id"])
+
+    def give_up() -> Any:
+        with suppress(SagaRolledBack), sagas.transaction() as saga:
+            hotel.tool(hotel.guest)
+            if is_booked_again:
+                with ThreadPoolExecutor() as pool:
+                    pool.submit(hotel.commit).result()
+            raise LookupError
+        return saga.report
+
+    settings = simulated_settings(tmp_path).model_copy(update={"heal_hours": 0})
+    async with Countermand(settings=settings, name=uuid.uuid4().hex) as sagas:
+        hotel = Hotel(sagas, "exists", undo=cancel, undo_by=undo_by)
+        report = await settled(await sagas.client(), await asyncio.to_thread(give_up))
+
+    assert (report.state, [*hotel.bookings]) == (state, [2] if is_booked_again else [1])
+    assert not report.steps[0].verified
