@@ -356,15 +356,18 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 answer=ProbeAnswer.UNKNOWN if probed.failure else probed.answer, matches=tuple(probed.matches)
             )
 
+        snapshot = None
         result = None
         # An object's value does not show who set it, so it replaces a call's result only after a lost response.
         if probed.result is not None and (step.recovering or not tool.is_restorable):
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
             with suppress(UnserializableResult):
                 result = result_payload(tool, probed.result)
-        snapshot = None
         if step.recovering and result is not None:
             snapshot = await _read_after(tool, call, stored.args, pipeline, deadline=read_deadline)
+        if probed.answer is ProbeAnswer.NOT_LANDED and snapshot is not None and snapshot.changed_nothing:
+            answer = ProbeAnswer.LANDED if step.accepts_unchanged else ProbeAnswer.NOT_LANDED
+            return ProbeOutput(answer=answer, result=result, snapshot=snapshot, is_unchanged=True)
         failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
         return ProbeOutput(
             answer=probed.answer,

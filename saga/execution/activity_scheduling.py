@@ -203,17 +203,17 @@ async def _run_forward(
         raise
 
 
-async def call_probe(step: SagaStep, *, recovering: bool = False) -> ProbeOutput:
+async def call_probe(step: SagaStep, *, recovering: bool = False, accepts_unchanged: bool = False) -> ProbeOutput:
     """Ask whether the forward call landed. A probe that fails has the answer ``UNKNOWN``.
 
     This also records on the step what the probe has found: the call's result, or that the call is still pending.
-    With ``recovering``, that replaces the call's lost response.
+    The flags are those of ``StepInput``.
     """
     step.forward.start_probe()
     # Polling and forward recovery need no retries, since their next probe follows anyway.
     attempts = 1 if step.polling or step.forward.recovery else PROBE_ATTEMPTS
     try:
-        output = await look_up(step, attempts=attempts, recovering=recovering)
+        output = await look_up(step, attempts=attempts, recovering=recovering, accepts_unchanged=accepts_unchanged)
     except ActivityError as error:
         is_final = isinstance(error.cause, ApplicationError) and error.cause.non_retryable
         step.forward.record_probe_failure(is_transient=not is_final)
@@ -225,12 +225,19 @@ async def call_probe(step: SagaStep, *, recovering: bool = False) -> ProbeOutput
     return output
 
 
-async def look_up(step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering: bool = False) -> ProbeOutput:
+async def look_up(
+    step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering: bool = False, accepts_unchanged: bool = False
+) -> ProbeOutput:
     """Run a step's probe, and leave the step as it is. Raises ``ActivityError``."""
     # A probe counts its own attempts.
     call = step.call.model_copy(update={"attempt": 1})
     given = StepInput(
-        call=call, args=step.args, snapshot=step.forward.snapshot, left_out=step.payload_ref, recovering=recovering
+        call=call,
+        args=step.args,
+        snapshot=step.forward.snapshot,
+        left_out=step.payload_ref,
+        recovering=recovering,
+        accepts_unchanged=accepts_unchanged,
     )
     probe = partial(
         workflow.execute_activity,

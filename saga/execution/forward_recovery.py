@@ -645,6 +645,10 @@ class ForwardRecovery:
         if self._tool.probe is not None and not has_answer and not step.scheduling.stopped_by_rollback:
             # After a permanent error, an object that has the intended value may well be somebody else's work.
             self._probed = await call_probe(step, recovering=fault.kind is not FaultKind.PERMANENT)
+        is_lost_without_key = fault.kind is FaultKind.UNANSWERED and not self._tool.repeatable
+        if self._probed is not None and self._probed.is_unchanged and is_lost_without_key:
+            # Nothing will show whether the request has landed. A resend was better, since this keeps its object locked.
+            self._probed = await call_probe(step, recovering=True, accepts_unchanged=True)
 
         if fault.cause is CauseKind.REFUSED:
             step.fail(

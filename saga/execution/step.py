@@ -17,7 +17,7 @@ A fenced tool needs no rechecks, because its provider rejects a call that arrive
 """
 
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Self
 
 from pydantic import BaseModel
@@ -226,6 +226,8 @@ class SagaStep:
         if self.tool.repeatable or self.tool.undoes_by_key:
             # The call may have been sent several times, so one effect that was found rules out no other.
             return True
+        if self.is_unconfirmed_update:
+            return True
         if self.forward.outcome in {CallOutcome.DONE, CallOutcome.REFUSED}:
             # Without a key, only the last attempt was still open, and its outcome has been found out since.
             return False
@@ -235,6 +237,20 @@ class SagaStep:
             return True
         # If an undo has found the whole effect of that attempt, no more can arrive.
         return not self.was_undone or self.forward.partly_done
+
+    @property
+    def is_unconfirmed_update(self) -> bool:
+        """True if an update without a response counts as done, because its object had the intended values already."""
+        snapshot = self.forward.snapshot
+        is_unanswered = self.forward.has_unanswered_attempt and not self.tool.repeatable
+        return is_unanswered and snapshot is not None and snapshot.changed_nothing
+
+    @property
+    def request_lands_until(self) -> datetime | None:
+        """Until when a request that the saga no longer waits for may change the object of the step's locks."""
+        if self.is_unconfirmed_update and self.forward.succeeded_at is not None:
+            return self.forward.succeeded_at + self.window
+        return self.undo.lands_until
 
     @property
     def window(self) -> timedelta:

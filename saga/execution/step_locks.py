@@ -136,7 +136,7 @@ class StepLocks:
             used: The part of ``within`` that the call has spent waiting in its own process.
 
         Raises:
-            ToolBusy: One other saga has kept a lock for ``within``, an earlier holder's undo may land for longer than
+            ToolBusy: One other saga has kept a lock for ``within``, an earlier request may land for longer than
                 that, this saga has to give way in a deadlock, or the database is unavailable.
         """
         wanted = [step for step in steps if step.call.locks and step not in self._held]
@@ -149,7 +149,8 @@ class StepLocks:
 
         request = _request_for(call, names, within).model_copy(update={"waited": used})
         try:
-            await _outwait_late_undo(await self._wait(request, call), within - used)
+            grant = await self._wait(request, call)
+            await _outwait_late_request(max([grant.left, *self._own_late_requests(wanted)]), within - used)
         except ToolBusy, asyncio.CancelledError:
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
             # and fails. A release by step would also free the locks that the saga itself took, before their undo.
@@ -158,15 +159,23 @@ class StepLocks:
         self._held.update(wanted)
         self._released.difference_update(wanted)
 
+    def _own_late_requests(self, wanted: Sequence[SagaStep]) -> list[timedelta]:
+        """For how long this saga's unconfirmed updates may still overwrite what some steps are about to set."""
+        names = {name for step in wanted for name in step.call.locks}
+        updates = [step for step in self._held if step.is_unconfirmed_update and not names.isdisjoint(step.call.locks)]
+        return [until - workflow.now() for step in updates if (until := step.request_lands_until)]
+
     def release(self, steps: Iterable[SagaStep]) -> None:
         """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
 
-        If an undo's request may still land, the release says until when, and the next holder waits for that.
+        If a request may still land, the release says until when, and the next holder waits for that.
         """
         locking = [step for step in steps if step.call.locks and step not in self._released]
         if not locking:
             return
-        hidden_until = {name: until for step in locking if (until := step.undo.lands_until) for name in step.call.locks}
+        hidden_until = {
+            name: until for step in locking if (until := step.request_lands_until) for name in step.call.locks
+        }
         self._released.update(locking)
         self._held.difference_update(locking)
         # The saga's own earlier undos have to wait too, so they ask for those locks again.
@@ -341,13 +350,13 @@ def _check_granted(response: LockResponse, call: StepContext, within: timedelta)
     raise ToolBusy.deadlocked(lock)
 
 
-async def _outwait_late_undo(grant: LockResponse, within: timedelta) -> None:
-    """Wait until no undo of an earlier holder can land any more. Raises ``ToolBusy`` if that takes over ``within``."""
-    if grant.left <= timedelta():
+async def _outwait_late_request(left: timedelta, within: timedelta) -> None:
+    """Wait until no earlier request can land any more. Raises ``ToolBusy`` if that takes over ``within``."""
+    if left <= timedelta():
         return
-    if grant.left > within:
-        raise ToolBusy.after_unanswered_undo(grant.left)
-    await workflow.sleep(grant.left, summary="an earlier undo may still land")
+    if left > within:
+        raise ToolBusy.after_unanswered_request(left)
+    await workflow.sleep(left, summary="an earlier request may still land")
 
 
 async def _release(release: LockRelease) -> None:

@@ -100,6 +100,7 @@ class StepInput(FrozenModel):
         if_lost: The call must be made only if that process has not received the previous one of those activities.
         has_rate_slot: The saga has waited for the slot that an earlier activity reserved at the rate limit.
         recovering: What the probe finds replaces the call's lost response.
+        accepts_unchanged: An update counts as landed if its object has had the intended values all along.
     """
 
     call: StepContext
@@ -111,6 +112,7 @@ class StepInput(FrozenModel):
     if_lost: bool = Field(default=False, exclude_if=not_)
     has_rate_slot: bool = Field(default=False, exclude_if=not_)
     recovering: bool = Field(default=False, exclude_if=not_)
+    accepts_unchanged: bool = Field(default=False, exclude_if=not_)
     inner_rules: InnerCallRules = Field(default=DEFAULT_RULES, exclude_if=lambda rules: rules == DEFAULT_RULES)
 
 
@@ -204,6 +206,7 @@ class ProbeOutput(FrozenModel):
 
     ``too_early``: the answer is unknown only because the worker has an attempt that may still take effect.
     ``attempt_runs``: that attempt's code has not even returned yet.
+    ``is_unchanged``: the call is an update, and its object has had the intended values all along.
     ``matches``: the digests of the new ids, if the probe has returned ``Matches``.
     ``duplicates``: two of their records, if a call that was resent has several.
     """
@@ -217,6 +220,7 @@ class ProbeOutput(FrozenModel):
     duplicates: tuple[JsonObject, ...] = Field(default=(), exclude_if=not_)
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
+    is_unchanged: bool = Field(default=False, exclude_if=not_)
 
 
 def locks_name(tool: ToolSpec) -> str:

@@ -82,10 +82,10 @@ class ToolBusy(ToolRefused):
         return cls(f"busy: {resource} is still in use by another saga after {seconds:g} s; try again later")
 
     @classmethod
-    def after_unanswered_undo(cls, left: timedelta) -> ToolBusy:
-        """Build the error for a call whose effect could be removed by the late request of an undo."""
+    def after_unanswered_request(cls, left: timedelta) -> ToolBusy:
+        """Build the error for a call whose effect could be removed by a late request."""
         seconds = left.total_seconds()
-        return cls(f"busy: an earlier undo got no response, and may still arrive; try again in {seconds:.0f} s")
+        return cls(f"busy: an earlier request got no response, and may still arrive; try again in {seconds:.0f} s")
 
     @classmethod
     def deadlocked(cls, resource: str) -> ToolBusy:

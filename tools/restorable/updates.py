@@ -154,14 +154,20 @@ class _UpdateRestorer:
         return ObjectSnapshot(before=pick(before, changed), after=pick(after, changed), has_after=True)
 
     async def probe(self, step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
-        """Tell by the object's current value whether a call has landed."""
+        """Tell by the object's current value whether a call has landed.
+
+        "Not landed" comes with a result if the object has had the intended values all along.
+        """
         if step.snapshot is None:
             return ProbeResult(ProbeAnswer.UNKNOWN)
         current = await self._current_fields(step, args)
         change = await self._change(step, args, step.snapshot, current)
         if change.is_gone(current):
             # Also if the object had the intended value before: the request may still arrive, and revert a later change.
-            return ProbeResult(ProbeAnswer.NOT_LANDED)
+            intended = await self.intended(step, args)
+            if not intended or differing_fields(pick(current, intended), intended):
+                return ProbeResult(ProbeAnswer.NOT_LANDED)
+            return ProbeResult(ProbeAnswer.NOT_LANDED, await self._result_from(step, args, current))
 
         if step.snapshot.has_after:
             answer = ProbeAnswer.LANDED if change.is_intact(current) else ProbeAnswer.UNKNOWN
@@ -169,11 +175,14 @@ class _UpdateRestorer:
             answer = await self._compare_with_intent(step, args, step.snapshot.before, current)
         if answer is not ProbeAnswer.LANDED:
             return ProbeResult(answer)
+        return ProbeResult(answer, await self._result_from(step, args, current))
+
+    async def _result_from(self, step: StepContext, args: BaseModel, current: JsonObject | None) -> BaseModel | None:
+        """What stands for the lost response of a call whose object has the intended values."""
         found = current and current.get(WHOLE, current)
         if self._result is None:
-            return ProbeResult(answer, self._results.record_found(found))
-        result = await self._result(call_of(args, step).with_value(found))
-        return ProbeResult(answer, self._results.record(result))
+            return self._results.record_found(found)
+        return self._results.record(await self._result(call_of(args, step).with_value(found)))
 
     async def _compare_with_intent(
         self, step: StepContext, args: BaseModel, before: JsonObject | None, current: JsonObject | None
