@@ -99,9 +99,7 @@ class StepCall:
             given = without_defaults(invocation.tool.declaration, args)
             transaction.calls.add_left_over(task.position, invocation.tool.name, given, refusal)
             raise ToolRefused(refusal)
-        if task.pause is not None:
-            # The task will run again. A call from its retry or its ``except`` clause would then be one too many.
-            raise GraphInterrupt(task.pause)
+        task.check_not_paused()
 
         self._transaction = transaction
         self._task = task

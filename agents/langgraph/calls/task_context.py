@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from uuid import UUID
 
 from langchain_core.messages import AIMessage
+from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallSlot
+from countermand.agents.langgraph.internals import was_caught
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.tools.adapters.composite import CompositeTool
@@ -41,6 +43,7 @@ class TaskContext:
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it or its children has paused the run. The task must then end with these
             interrupts, even if its code swallows them. The tuple is empty if a parallel task raises the request.
+        child_pauses: The interrupts with which its ``@task``s and subgraphs have ended.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
             unclaims its calls if that run, or one around it, fails.
@@ -58,6 +61,7 @@ class TaskContext:
     initial_state: Mapping[str, object] = field(default_factory=dict[str, object])
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
+    child_pauses: list[GraphInterrupt] = field(default_factory=list[GraphInterrupt])
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
     slots: dict[UUID, ParallelCallSlot] = field(default_factory=dict[UUID, ParallelCallSlot])
@@ -67,6 +71,16 @@ class TaskContext:
     def is_left_over(self) -> bool:
         """Whether this execution, or one around it, has failed. LangGraph lets the ``@task``s of such code run on."""
         return self.has_failed or (self.outer is not None and self.outer.is_left_over)
+
+    def check_not_paused(self) -> None:
+        """Raise ``GraphInterrupt`` if the task's code has gone on after an interrupt that was meant to end it.
+
+        The task will run again. A call or a child from its retry or its ``except`` clause would then be one too many.
+        """
+        if self.pause is not None:
+            raise GraphInterrupt(self.pause)
+        for caught in filter(was_caught, self.child_pauses):
+            raise GraphInterrupt(*caught.args)
 
     def lineage(self) -> list[TaskContext]:
         """This execution, and those around it."""

@@ -80,6 +80,8 @@ class CallTable:
                 return
             self.go_back(position[:-1], position[-1].graph, position[-1].step + 1)
             self._lose(partial(is_replaced, by=position))
+            # The task may now make a lost call in another of its graphs, as when it need not retry one any more.
+            self.share(partial(is_replaced, by=position), position)
             self._set_aside(partial(is_below, task=position))
             # Until an error handler returns, a resumed run may go back to its node.
             self.code_failed(partial(is_handled, by=position))

@@ -281,8 +281,6 @@ class CompletionTracker:
             self._remember_as_tool(requested)
             if requested.is_edited:
                 self._record_edit(requested)
-        else:
-            self._record_other_tool(call_id)
         self._close((name, call_id))
         if self._tools.is_handoff(name):
             # The second of two handoffs gets an error that its model never reads. Any agent can make up for it.
@@ -295,8 +293,10 @@ class CompletionTracker:
         for record in self._records_of(edited):
             record.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
 
-    def _record_other_tool(self, call_id: str) -> None:
-        """Record that a reviewer's tool has answered a call. No message shows that if a handoff drops the answer."""
+    def record_reviewers_tool(self, name: str, call_id: str) -> None:
+        """Record if a reviewer's tool has answered a call. No message shows that if a handoff drops the answer."""
+        if (name, call_id) in self._open:
+            return
         for original in self._open.copy().values():
             if original.call["id"] == call_id and original.agent_node is None:
                 for record in self._records_of(original):
@@ -424,7 +424,9 @@ class CompletionTracker:
     def _is_missing_effect(self, requested: _RequestedToolCall) -> bool:
         # Code that makes the call with the model's arguments need not add an answer to the messages.
         call = requested.call
-        if any(each.original_tool == call["name"] and call["id"] in each.call_ids for each in self._calls.effects()):
+        # The row of a reviewer's tool stands for the call, whether it has a result or a refusal.
+        edited = [each for each in self._calls.records if each.original_tool == call["name"]]
+        if any(call["id"] in each.call_ids and (each.counts or each.done) for each in edited):
             return False
         has_succeeded = self._calls.has_succeeded(call["name"], self._arguments(call, requested.graph))
         return self._has_effect(call, requested.graph) and not has_succeeded

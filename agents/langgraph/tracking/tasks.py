@@ -165,7 +165,6 @@ class TaskTracker(GraphCallbackHandler):
             attempt = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
         else:
             attempt = outer or self._attempts.get(task_id)
-            self._find_counters()
         self._runs.add(run_id, parent_run_id, attempt)
 
     @override
@@ -218,7 +217,6 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has failed, has paused, or has jumped to a parent graph."""
         attempt.error = error
         if isinstance(error, ParentCommand):
-            attempt.children.parent_stopped()
             self._handoffs.task_left_graph(attempt.agent_node, error)
         # The node returns no answers, so nothing shows which of those calls it has made.
         self._undeclared.record(attempt.graph, attempt.may_call)
@@ -289,9 +287,11 @@ class TaskTracker(GraphCallbackHandler):
         # A tool with ``handle_tool_error`` returns its error.
         has_failed = error_in(output) is not None
         self._end_call(run_id, ParallelCallStatus.FAILED if has_failed else ParallelCallStatus.SUCCEEDED)
+        if message := message_in(output):
+            self.completion.record_reviewers_tool(self._runs.tool_of(run_id), message.tool_call_id)
         if has_failed:
             self._record_failure(run_id)
-        elif message := message_in(output):
+        elif message:
             self.completion.tool_answered(self._runs.tool_of(run_id), message.tool_call_id)
 
     @override
@@ -313,7 +313,6 @@ class TaskTracker(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         attempt = self._runs.task_around(parent_run_id)
-        self._find_counters()
         # LangChain marks the calls that its middleware makes for itself, as for a summary.
         if attempt is None or "lc_source" in (metadata or {}):
             return
@@ -402,7 +401,6 @@ class TaskTracker(GraphCallbackHandler):
     def _record_within_task(self, run_id: UUID, parent_id: UUID | None, tool: str = "") -> None:
         """Register a LangChain run that belongs to the same task as its parent."""
         self._runs.add(run_id, parent_id, self._runs.task_around(parent_id), tool)
-        self._find_counters()
 
     def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
         """Unblock the calls of the same message that are waiting for this one."""
@@ -428,7 +426,6 @@ class TaskTracker(GraphCallbackHandler):
             graph = caller.graph
             position = (*caller.task.position, PositionSegment(CALLED, 0, path_of(metadata)))
             names = (*caller.path, node)
-            self._find_counters()
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id, step)
             graph.step = step
@@ -470,14 +467,19 @@ class TaskTracker(GraphCallbackHandler):
         )
         self._tasks[task_id] = task
         if caller:
-            caller.children.task_started(cast("ChildTaskId", position[-1].child), task, ChildTaskStart(node, inputs))
+            caller.children.task_started(cast("ChildTaskId", position[-1].child), task)
         if earlier:
             children = earlier.children
         else:
             children = ChildTaskNumbering(task_id, self._transaction, may_be_resumed=self.completion.continues)
+        counters = ScratchpadCounters.of_starting_task(task_id)
+        if counters and not earlier:
+            children.number_with(counters)
         children.begin_attempt(task)
 
-        attempt = TaskAttempt(task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call)
+        attempt = TaskAttempt(
+            task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call, counters
+        )
         self._attempts[task_id] = attempt
         return attempt
 
@@ -488,18 +490,6 @@ class TaskTracker(GraphCallbackHandler):
         after, at_most = self.superstep_shift
         self.superstep_shift = None
         self._calls.shift(graph.name, after=after, by=min(at_most, step - after - 1))
-
-    def _find_counters(self) -> None:
-        """Pass LangGraph's counters for the running task's ``@task``s and subgraphs to ``ChildTaskNumbering``.
-
-        Only callbacks for code within a task can see those counters, so the start callbacks look for them.
-        """
-        counters = ScratchpadCounters.of_running_task()
-        if counters is None:
-            return
-        if attempt := self._attempts.get(counters.task_id):
-            attempt.counters = counters
-            attempt.children.number_with(counters)
 
     def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> TrackedGraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
@@ -582,7 +572,6 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
         attempt.graph.interrupted = True
-        attempt.children.parent_stopped()
         if caller := attempt.caller:
             caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
         if not is_breakpoint(interrupt):
