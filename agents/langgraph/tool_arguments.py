@@ -33,6 +33,7 @@ from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
+from countermand.tools import name_index
 from countermand.tools.adapters.internals import code_of, parse
 from countermand.tools.adapters.saga_tool import ToolInvocation
 from countermand.tools.type_hints import signature_of
@@ -211,7 +212,7 @@ def edited(invocation: ToolInvocation, edit: EditDecision) -> ToolInvocation:
     """The call with a reviewer's arguments in place of the model's. Raises ``PolicyRefused``."""
     tool = invocation.tool
     action = edit.edited_action
-    if action.name != tool.name:
+    if name_index.current_name(action.name) != tool.name:
         raise PolicyRefused("approval", f"the reviewer wants {action.name} to be called instead, with {action.args}")
     injected = {name: value for name, value in invocation.arguments.items() if name not in invocation.chosen}
     try:

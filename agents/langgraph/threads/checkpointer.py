@@ -5,6 +5,7 @@
   edge to follow, and ends the run (langgraph#8834). Without the update, the task runs again.
 - **The saga learns first of what no checkpoint shows**, such as a lost result (``RunState.is_ahead_of_saga``).
 - **A subgraph with a memory reads of the rollbacks since its last run** (``subgraph_memory.py``).
+- **A waiting call gets the new name of its tool** (``resume_after_deploy.py``).
 - **A run stores nothing once it learns that another run holds its saga.**
 
 The application's checkpointer is not changed: the run gets this proxy in its config.
@@ -24,6 +25,7 @@ from langgraph.checkpoint.base import (
 )
 
 from countermand.agents.langgraph.internals import without_partial_output
+from countermand.agents.langgraph.threads.resume_after_deploy import with_new_tool_names
 from countermand.agents.langgraph.threads.subgraph_memory import SubgraphNotices
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
@@ -70,11 +72,14 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._take_loaded(config) or self._notices.added_to(self._saver.get_tuple(config), config)
+        return self._take_loaded(config) or self._updated(self._saver.get_tuple(config), config)
 
     @override
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._take_loaded(config) or self._notices.added_to(await self._saver.aget_tuple(config), config)
+        return self._take_loaded(config) or self._updated(await self._saver.aget_tuple(config), config)
+
+    def _updated(self, saved: CheckpointTuple | None, config: RunnableConfig) -> CheckpointTuple | None:
+        return self._notices.added_to(with_new_tool_names(saved, self._transaction.graph_tools), config)
 
     def _take_loaded(self, config: RunnableConfig) -> CheckpointTuple | None:
         loaded = self._loaded

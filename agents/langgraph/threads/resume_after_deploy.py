@@ -1,3 +1,5 @@
+# LangGraph's states are untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """Checks that a run can safely resume on a new release of the application's code.
 
 Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
@@ -6,12 +8,21 @@ undo the flight; or ``book_hotel``, which the model has just asked for. Or it re
 that a node which runs again would not find its earlier call, and would book again. In each case the run is not resumed.
 Its saga stays open for a release that has the node and the tools.
 
+A tool that declares ``formerly`` is not missing. A checkpoint's waiting calls get its new name when they are read.
+
 Only an open saga can be held. Say a user regenerates an answer whose saga booked a flight and committed, and a release
 has changed ``book_flight`` since. The model's new call no longer matches the earlier one, and would book again. So that
 call needs an approval.
 """
 
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.types import Send
 
 from countermand.agents.langgraph.graph_tools import GraphTools
 from countermand.agents.langgraph.table.rows import CallRecord
@@ -63,6 +74,38 @@ def check_tools(run_state: RunState, tools: GraphTools) -> None:
                 "was not resumed: keep their names, types and defaults until its open runs have ended, and give a new "
                 "parameter a default"
             )
+
+
+def with_new_tool_names(saved: CheckpointTuple | None, tools: GraphTools) -> CheckpointTuple | None:
+    """Return a checkpoint whose waiting calls name their tools as this release does."""
+    # An undeclared tool may have taken over a former name.
+    new_names = {former: new for former, new in name_index.new_names().items() if not tools.tool_node_of(former)}
+    if saved is None or not new_names:
+        return saved
+    checkpoint = saved.checkpoint.copy()
+    checkpoint["channel_values"] = _renamed(checkpoint["channel_values"], new_names)
+    # These have the results of ``@task``s, one of which may have asked the model.
+    writes = [(task, channel, _renamed(value, new_names)) for task, channel, value in saved.pending_writes or []]
+    return saved._replace(checkpoint=checkpoint, pending_writes=writes)
+
+
+def _renamed(value: Any, new_names: Mapping[str, str]) -> Any:  # noqa: ANN401 - whatever a state holds
+    """Copy a value with new names in its calls. Of a conversation, only the last message can have waiting ones."""
+    match value:
+        case {"type": "tool_call", "name": str(name)}:
+            return {**value, "name": new_names.get(name, name)}
+        case AIMessage():
+            return value.model_copy(update={"tool_calls": _renamed(value.tool_calls, new_names)})
+        case Send():
+            send = copy(value)
+            send.arg = _renamed(value.arg, new_names)
+            return send
+        case list([*earlier, BaseMessage() as last]):
+            return [*earlier, _renamed(last, new_names)]
+        case _ if type(value) is list:
+            return [_renamed(item, new_names) for item in value]
+        case _:
+            return {key: _renamed(item, new_names) for key, item in value.items()} if type(value) is dict else value
 
 
 def ask_for_changed_tools(residuals: ResidualEffects, run_state: RunState, tools: GraphTools) -> None:

@@ -12,11 +12,12 @@ from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import wrap_tool_call
+from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
@@ -75,11 +76,11 @@ class Shop:
         agent = create_agent(says(*answers), tools, checkpointer=self.saver, **options)
         return self.sagas.wrap(agent, policy=policy, on_interrupt=on_interrupt)
 
-    def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True) -> Any:
+    def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True, **options: Any) -> Any:
         # A new process would not know the old tool.
         del name_index._names[self.old]  # pyright: ignore[reportPrivateUsage]
         tool = self.payment_tool(self.new, formerly=(self.old,) if is_renamed else ())
-        agent = create_agent(says(*answers, "Done."), [self.desk.book, tool], checkpointer=self.saver)
+        agent = create_agent(says(*answers, "Done."), [self.desk.book, tool], checkpointer=self.saver, **options)
         return self.sagas.wrap(agent, policy=policy)
 
 
@@ -98,13 +99,66 @@ def wait_for_payment(shop: Shop) -> None:
 
 
 @pytest.mark.real_temporal
-def test_a_call_under_the_former_name_counts_as_refused(shop: Shop) -> None:
+def test_an_approved_call_is_made_under_its_tools_new_name(shop: Shop) -> None:
+    wait_for_payment(shop)
+
+    result = shop.second_release(asking_for(shop.new)).invoke(APPROVE, THREAD)
+
+    assert (result.report.state, shop.desk.booked, shop.paid) == ("committed", ["flight"], ["fare"])
+
+
+def test_an_approver_may_edit_a_call_under_its_tools_former_name(shop: Shop) -> None:
+    wait_for_payment(shop)
+    edit = {"type": "edit", "edited_action": {"name": shop.old, "args": {"what": "half"}}}
+
+    shop.second_release(asking_for(shop.new)).invoke(Command(resume={"decisions": [edit]}), THREAD)
+
+    assert (shop.desk.booked, shop.paid) == (["flight"], ["half"])
+
+
+def test_a_rejected_call_is_not_made_under_its_tools_new_name(shop: Shop) -> None:
     wait_for_payment(shop)
 
     with pytest.raises(SagaRolledBack):
-        shop.second_release(asking_for(shop.new)).invoke(APPROVE, THREAD)
+        shop.second_release(asking_for(shop.new)).invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
 
     assert (shop.desk.booked, shop.paid) == ([], [])
+
+
+@pytest.mark.parametrize(("decision", "paid"), [("approve", ["fare"]), ("reject", [])])
+def test_the_review_of_a_middleware_outlasts_a_new_name(shop: Shop, decision: str, paid: list[str]) -> None:
+    def reviewing(name: str) -> list[Any]:
+        return [HumanInTheLoopMiddleware({name: True})]
+
+    shop.first_release(Policy(), asks(shop.old, what="fare"), middleware=reviewing(shop.old)).invoke(GO, THREAD)
+    second = shop.second_release(Policy(), middleware=reviewing(shop.new))
+
+    second.invoke(Command(resume={"decisions": [{"type": decision}]}), THREAD)
+
+    assert shop.paid == paid
+
+
+@pytest.mark.parametrize("shape", ["tool node", "entrypoint"])
+def test_a_graph_of_the_users_makes_an_approved_call_under_the_new_name(shop: Shop, shape: str) -> None:
+    def release(tool: BaseTool) -> Any:
+        def think(_state: object) -> Any:
+            return {"messages": [asks(shop.old, what="fare")]}
+
+        def work(state: object) -> None:
+            (call,) = task(think)(state).result()["messages"][-1].tool_calls
+            {tool.name: tool}[call["name"]].invoke(call)
+
+        graphs: Any = {
+            "tool node": chain(think, ToolNode([tool]), checkpointer=shop.saver),
+            "entrypoint": entrypoint(checkpointer=shop.saver)(work),
+        }
+        return shop.sagas.wrap(graphs[shape], policy=asking_for(tool.name))
+
+    release(shop.payment_tool(shop.old)).invoke(GO, THREAD)
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(APPROVE, THREAD)
+
+    assert shop.paid == ["fare"]
 
 
 def test_a_call_that_has_not_reached_its_removed_tool_holds_the_run(shop: Shop) -> None:
@@ -438,19 +492,9 @@ def test_a_call_that_was_made_under_the_former_name_is_claimed_under_the_new_one
     first = shop.first_release(Policy(), asks(shop.old, what="fare"), on_interrupt="hold", middleware=[ask_afterwards])
     first.invoke(GO, THREAD)
 
-    shop.second_release(Policy(), asks(shop.new, what="fare")).invoke(Command(resume="Yes."), THREAD)
+    result = shop.second_release(Policy()).invoke(Command(resume="Yes."), THREAD)
 
-    assert shop.paid == ["fare"]
-
-
-def test_a_model_may_make_that_call_again_under_the_new_name(shop: Shop) -> None:
-    wait_for_payment(shop)
-    agent = shop.second_release(asking_for(shop.new), asks(shop.new, what="fare"))
-
-    assert "__interrupt__" in agent.invoke(answering(agent, APPROVE), THREAD)
-    agent.invoke(answering(agent, APPROVE), THREAD)
-
-    assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
+    assert (result.report.state, shop.paid) == ("committed", ["fare"])
 
 
 @pytest.mark.parametrize("is_renamed", [True, False])
@@ -523,9 +567,8 @@ async def test_a_waiting_turn_commits_on_a_worker_of_the_next_release(shop: Shop
         await until(partial(approvals_of, shop.sagas, saga_id, shop.old))
 
     async with Countermand(name=shop.new, settings=settings) as shop.sagas:
-        shop.sagas.serve(shop.second_release(asking_for(shop.new), asks(shop.new, what="fare")), name="shop")
+        shop.sagas.serve(shop.second_release(asking_for(shop.new)), name="shop")
         await approve(shop.sagas, saga_id, shop.old)
-        await approve(shop.sagas, saga_id, shop.new)
 
         async def has_committed() -> bool:
             report = await read_report(await shop.sagas.client(), saga_id)
