@@ -9,9 +9,11 @@ LangGraph stores the results, errors, interrupts and resume values of tasks as a
 scratchpad holds its resume values, and the counters that number its interrupts, ``@task``s and subgraphs.
 """
 
+import asyncio
 import inspect
 import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
@@ -331,7 +333,8 @@ class ConsumedResumeValues:
 class ScratchpadCounters:
     """The counters with which LangGraph numbers the children of one task. See ``tracking/child_tasks.py``."""
 
-    def __init__(self, configurable: Mapping[str, Any]) -> None:
+    def __init__(self, configurable: dict[str, Any]) -> None:
+        self._configurable = configurable
         # All attempts of the task share these objects, and no other task has them.
         scratchpad = configurable[_SCRATCHPAD]
         self._counters = {"task": scratchpad.call_counter, "graph": scratchpad.subgraph_counter}
@@ -383,6 +386,25 @@ class ScratchpadCounters:
             return schedule(parent, number, called)
 
         call.keywords["schedule_task"] = schedule_reviewed
+
+    def watch_results(self, on_result: Callable[[], None]) -> None:
+        """Call ``on_result`` whenever the code of this attempt gets the result or the error of a ``@task``."""
+
+        def call_watched(*args: object, **kwargs: object) -> object:
+            future = self._call(*args, **kwargs)
+            if asyncio.isfuture(future):
+                # This runs only while the code awaits something.
+                future.add_done_callback(lambda _: on_result())
+                return future
+
+            def result(timeout: float | None = None) -> object:
+                on_result()
+                return Future.result(future, timeout)
+
+            future.result = result
+            return future
+
+        self._configurable[_CALL] = call_watched
 
 
 def running_runnable() -> UUID | None:
@@ -519,13 +541,16 @@ def _unsupported() -> CountermandError:
 def _trial_run() -> bool:
     """Whether a task that is interrupted and resumed shows what this module expects. Any release may change it."""
     seen: list[object] = []
-    found: list[ScratchpadCounters | None] = []
+    found: list[Any] = []
 
     class CounterFinder(BaseCallbackHandler):
+        raise_error = True
+
         @override
         def on_chain_start(self, *_: Any, metadata: Any = None, **run: Any) -> None:
             if run["name"] == "outer":
                 found.append(ScratchpadCounters.of_starting_task(metadata["langgraph_checkpoint_ns"]))
+                found[-1].watch_results(partial(seen.append, "result"))
 
     def inner(state: MessagesState, config: RunnableConfig) -> MessagesState:
         metadata = config.get("metadata", {})
@@ -537,9 +562,8 @@ def _trial_run() -> bool:
         return 5
 
     @func.task
-    def called(word: str) -> str:
-        seen.append(path_of(ensure_config().get("metadata", {})))
-        return word
+    def called(word: str) -> tuple[str, str]:
+        return word, path_of(ensure_config().get("metadata", {}))
 
     def outer(state: MessagesState, config: RunnableConfig) -> None:
         resume_values = ConsumedResumeValues()
@@ -548,12 +572,12 @@ def _trial_run() -> bool:
         seen.append((resume_values.indexes, CHECKPOINTER in config.get("configurable", {})))
         seen.append(len(current_messages()))
         subgraph.invoke(state)
-        if counters := found.pop():
-            counters.replace("task", count(4).__next__)
-            counters.replace("graph", count(7).__next__)
-            counters.review_tasks(review)
-            counters.discard_output()
-        called("text").result()
+        counters = found.pop()
+        counters.replace("task", count(4).__next__)
+        counters.replace("graph", count(7).__next__)
+        counters.review_tasks(review)
+        counters.discard_output()
+        seen.append(called("text").result())
         for given in ({"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)
 
@@ -575,7 +599,8 @@ def _trial_run() -> bool:
         1,  # The task can read the one message.
         (0, False),  # The first subgraph has the number 0, and its node is no ``@task``.
         (4, "called", {"word": "text"}),  # The ``@task`` draws from our counter, and is reviewed.
-        "called[5]",  # It runs under the number from the review.
+        "result",  # We learn when its caller asks for its result.
+        ("text", "called[5]"),  # It runs under the number from the review.
         (7, False),  # The second subgraph draws from our counter. The third is answered from the cache.
     ]
     return shows_pause and seen == expected

@@ -121,6 +121,8 @@ class StepCall:
             is_inner=is_inner,
             only_call=task.only_call == self._tool.name,
             injected=injected_by_caller(invocation),
+            outer_call_id=task.outer_call_ids.get(getattr(invocation.run_manager, "run_id", None), ""),
+            is_after_task=task.is_after_task,
         )
         self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # A new record has no description until ``_describe`` runs.
@@ -151,6 +153,7 @@ class StepCall:
         )
         # The result of an inner call reaches its model within the result of the outer one.
         record.add_id((self._outer or self._invocation).call_id)
+        record.outer_call_id = self._site.outer_call_id
         record.may_be_refused = excused or bool(self._tool.optional)
         record.description = describe_call(self._tool.name, args)
 

@@ -27,6 +27,7 @@ from countermand.agents.langgraph.table.rows import (
     CallRecord,
     CallSite,
     CallStatus,
+    answered_ids,
     digests_by_name,
     fingerprint_of,
 )
@@ -314,7 +315,9 @@ class CallTable:
     def mark_read(self, messages: Sequence[object], reader: str) -> None:
         """Record that the model of a graph has read the refusals in these messages. A summary may remove them later."""
         for record in self.refused_calls():
-            if reader not in record.read_by and record.is_answered_in(messages):
+            # The refusal of a call that a tool has made reaches the model in that tool's answer.
+            call_ids = record.call_ids or (record.outer_call_id,)
+            if reader not in record.read_by and answered_ids(messages).intersection(call_ids):
                 record.read_by = (*record.read_by, reader)
 
     # Queries.

@@ -9,7 +9,7 @@ Whether it is ``running``, ``unclaimed`` or ``superseded`` is independent of tha
 running at once: its node has timed out, and the call's reply is still on its way.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -44,6 +44,8 @@ class CallSite:
         is_inner: Whether the model has asked through a composite tool, which makes one call after the other.
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
         injected: The digests of the arguments that the calling code has injected.
+        outer_call_id: The id of the model's call within whose tool it is made, if any.
+        is_after_task: Whether its code was started after a wait for the ``@task`` around a position.
     """
 
     position: TaskPosition
@@ -51,6 +53,8 @@ class CallSite:
     is_inner: bool = False
     only_call: bool = False
     injected: dict[str, str] = field(default_factory=dict[str, str])
+    outer_call_id: str = ""
+    is_after_task: Callable[[TaskPosition], bool] = lambda _: False
 
 
 class RefusalForm(FrozenModel):
@@ -136,6 +140,7 @@ class CallRecord(BaseModel):
         fingerprint: The digest of the arguments; empty if they were invalid.
         description: The call with its arguments, for a model or a person.
         call_ids: The ids that models gave to the call and its repeats. They only connect it with their messages.
+        outer_call_id: The id of the model's call within whose tool it was made last, if any.
         original_tool: The tool that the model has called, if a reviewer has changed that.
         is_pivot: The call is irreversible, and not queued.
         may_be_refused: A refusal rolls nothing back, by the tool's ``optional`` or its caller's ``rollback`` option.
@@ -171,6 +176,7 @@ class CallRecord(BaseModel):
     digests: ArgumentDigests = Field(default_factory=ArgumentDigests)
     preceding: PrecedingCalls = Field(default_factory=PrecedingCalls)
     call_ids: tuple[str, ...] = ()
+    outer_call_id: str = ""
     original_tool: str = ""
     is_pivot: bool = False
     may_be_refused: bool = False
@@ -247,7 +253,7 @@ class CallRecord(BaseModel):
 
     def is_answered_in(self, messages: Sequence[object]) -> bool:
         """Whether some messages have this call's result or refusal."""
-        return any(isinstance(message, ToolMessage) and message.tool_call_id in self.call_ids for message in messages)
+        return not answered_ids(messages).isdisjoint(self.call_ids)
 
     def differences(self, other: CallRecord) -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
@@ -379,6 +385,11 @@ class CallRecord(BaseModel):
     def share_within(self, parent: TaskPosition) -> None:
         """Let any code within a task around the call take it."""
         self.shared_within = min(len(parent), len(self.branch))
+
+
+def answered_ids(messages: Iterable[object]) -> set[str]:
+    """The ids of the calls whose results or refusals are among some messages."""
+    return {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
 
 
 def fingerprint_of(args: JsonObject | None) -> str:

@@ -115,6 +115,7 @@ class _ParentTaskAttempt:
     Attributes:
         task: The parent's execution.
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
+        results: How often its code has got the result of a ``@task``.
         live: The children that the attempt has reached, and that have not failed.
         failed: The children that have failed.
         paused: The children that have paused, with their interrupts.
@@ -125,11 +126,15 @@ class _ParentTaskAttempt:
 
     task: TaskContext
     number: int
+    results: int = 0
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     paused: dict[ChildTaskId, tuple[Interrupt, ...]] = field(default_factory=dict[ChildTaskId, tuple[Interrupt, ...]])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
+
+    def got_result(self) -> None:
+        self.results += 1
 
     @property
     def is_retry(self) -> bool:
@@ -169,7 +174,7 @@ class ChildTaskNumbering:
         self._abandoned: set[ChildTaskId] = set()
         self._lock = threading.RLock()
 
-    def begin_attempt(self, task: TaskContext) -> None:
+    def begin_attempt(self, task: TaskContext, counters: ScratchpadCounters | None) -> None:
         """Record that the task starts, is resumed, or is retried."""
         with self._lock:
             self._attempt = _ParentTaskAttempt(task, self._attempt.number + 1)
@@ -179,11 +184,13 @@ class ChildTaskNumbering:
             # A retry runs all its children again. A resumed task reaches another series only if it fails as before.
             self._replace(lambda child: self._attempt.is_retry or _series_of(child) > 0)
 
-    def number_with(self, counters: ScratchpadCounters) -> None:
-        """Replace LangGraph's counters with ours, before the task's first attempt runs its code."""
-        counters.replace("task", partial(self._draw, "task"))
-        counters.replace("graph", self._number_subgraph)
-        counters.review_tasks(self._number_task)
+        if counters is None:
+            return
+        if not self._attempt.is_retry:
+            counters.replace("task", partial(self._draw, "task"))
+            counters.replace("graph", self._number_subgraph)
+            counters.review_tasks(self._number_task)
+        counters.watch_results(self._attempt.got_result)
 
     def task_started(self, child: ChildTaskId, task: TaskContext) -> None:
         """Record that a ``@task`` starts."""
@@ -315,6 +322,8 @@ class ChildTaskNumbering:
             # In a resumed run, a subgraph may rightly run no node, because its result is stored.
             if attempt.is_retry and _series_of(child) == 0 and not self._may_be_resumed:
                 attempt.may_be_skipped.add(child)
+        else:
+            attempt.task.task_rounds[child] = attempt.results
 
         # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))

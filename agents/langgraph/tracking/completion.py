@@ -32,11 +32,13 @@ from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE, is_for_unknown_tool
-from countermand.agents.langgraph.table.rows import CallRecord, fingerprint_of
+from countermand.agents.langgraph.table.refusals import corrects_discarded
+from countermand.agents.langgraph.table.rows import CallRecord, answered_ids, fingerprint_of
 from countermand.agents.langgraph.table.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.task_positions import (
     PositionSegment,
     TaskPosition,
+    are_parallel,
     graph_of,
     is_below,
     is_within,
@@ -110,6 +112,7 @@ class _RequestedToolCall:
         progress: The state of the call, if its tool has no effect. The table of calls has all others.
         is_edited: Whether its tool received different arguments after the run was paused for a review.
         seen: When this run has first seen it.
+        asked_again: When a later response of its agent has called its tool, although it had no answer.
     """
 
     call: ToolCall
@@ -118,6 +121,7 @@ class _RequestedToolCall:
     progress: Literal["asked", "made", "failed"] = "asked"
     is_edited: bool = False
     seen: datetime = field(default_factory=partial(datetime.now, UTC))
+    asked_again: datetime | None = None
 
 
 _CallKey = tuple[str, str | None]
@@ -178,7 +182,7 @@ class CompletionTracker:
 
     def _match_answers(self, messages: Iterable[object], task: TaskPosition) -> None:
         """Match the open calls that a task has answered with the calls that it has made."""
-        answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
+        answered = answered_ids(messages)
         for requested in self._open.copy().values():
             if requested.call["id"] in answered:
                 self._was_made(requested, within=task)
@@ -199,11 +203,7 @@ class CompletionTracker:
         agent_node.responses.append(response)
         agent_node.graph.last_response = response
         self._unfinished.take_up(agent_node.agent, agent_node.position)
-        # The model has seen how its earlier reads have ended. A call with an effect stays open until it is made.
-        for key, earlier in self._open.copy().items():
-            is_same_agent = earlier.agent_node is not None and earlier.agent_node.agent == agent_node.agent
-            if is_same_agent and not self._has_effect(earlier.call, earlier.graph):
-                self._close(key)
+        self._supersede_open_calls(agent_node, response)
 
         # The agent is not finished until its model reads the results of its calls.
         calls_tools = any(self._is_tool(agent_node.agent, call["name"]) for call in response.tool_calls)
@@ -223,6 +223,23 @@ class CompletionTracker:
             # The calls of a truncated response are refused, and the model is then called again.
             has_calls = bool(response.tool_calls or response.invalid_tool_calls)
             self.stop(agent_node, reason, may_be_retried=has_calls)
+
+    def _supersede_open_calls(self, agent_node: AgentNode, response: AIMessage) -> None:
+        """Account for the calls of an agent's earlier responses that are still open when it responds again."""
+        called_tools = [call["name"] for call in response.tool_calls]
+        for key, earlier in self._open.copy().items():
+            if earlier.agent_node is None or earlier.agent_node.agent != agent_node.agent:
+                continue
+            may_be_discarded = not (
+                earlier.asked_again or are_parallel(earlier.agent_node.position, agent_node.position)
+            )
+            if not self._has_effect(earlier.call, earlier.graph):
+                # The model has seen how this read has ended.
+                self._close(key)
+            elif may_be_discarded and earlier.call["name"] in called_tools:
+                # Say the node has rejected the earlier response. The call stays open, since it may yet be made.
+                called_tools.remove(earlier.call["name"])
+                earlier.asked_again = datetime.now(UTC)
 
     def _retry_unknown(self, call: ToolCall, graph: TrackedGraphRun) -> None:
         """Let a model's call take the place of one of an unknown tool. If it fails too, that is its own refusal."""
@@ -394,12 +411,21 @@ class CompletionTracker:
         In a run that ``is_paused``, a call without an effect may be the very question to the user.
         """
         for requested in self._open.copy().values():
-            graph = requested.graph
             if self._is_missing_effect(requested):
-                # Nothing has answered in the tool's place, so any task of its graph may have made the call.
-                self._refuse_unless_made(requested, graph.step, "the run ended before this call was made", graph.parent)
+                self._refuse_unanswered(requested)
             elif not is_paused and not self._has_effect(requested.call, requested.graph):
                 self._stop_for_open_read(requested)
+
+    def _refuse_unanswered(self, requested: _RequestedToolCall) -> None:
+        """Record a refusal for a call without an answer, unless a task has made it, or a correction of it."""
+        graph = requested.graph
+        # Nothing has answered in the tool's place, so any task of its graph may have made the call.
+        refused = self._refuse_unless_made(
+            requested, graph.step, "the run ended before this call was made", graph.parent
+        )
+        if refused and requested.asked_again:
+            later = [effect for effect in self._effects_of(graph) if effect.made >= requested.asked_again]
+            refused.superseded = any(corrects_discarded(effect, refused) for effect in later)
 
     def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
         """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""

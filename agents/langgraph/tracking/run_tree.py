@@ -70,16 +70,20 @@ class RunTree:
         self._tasks: dict[UUID | None, TaskAttempt | None] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
         self._tools: dict[UUID | None, str] = {}
+        self._call_ids: dict[UUID | None, str | None] = {}
 
     def __contains__(self, run_id: UUID | None) -> bool:
         """Whether a run was added."""
         return run_id in self._tasks
 
-    def add(self, run_id: UUID, parent_id: UUID | None, task: TaskAttempt | None, tool: str = "") -> None:
-        """Record a run, with the task that it is or takes place in, and its name if it is a tool's."""
+    def add(
+        self, run_id: UUID, parent_id: UUID | None, task: TaskAttempt | None, tool: str = "", call_id: str | None = None
+    ) -> None:
+        """Record a run, with the task that it is or takes place in, and a tool's name and call id."""
         self._tasks[run_id] = task
         self._parents[run_id] = parent_id
         self._tools[run_id] = tool
+        self._call_ids[run_id] = call_id
 
     def task_around(self, run_id: UUID | None) -> TaskAttempt | None:
         """The attempt that a run is, or within which it takes place; None for the outermost graph."""
@@ -93,6 +97,10 @@ class RunTree:
     def tool_of(self, run_id: UUID | None) -> str:
         """The name of a run's tool; empty for any other kind of run."""
         return self._tools.get(run_id, "")
+
+    def call_around(self, run_id: UUID | None) -> str:
+        """The id of the model's call whose tool is a run, or is the nearest around it; empty if there is none."""
+        return next(filter(None, map(self._call_ids.get, self._lineage(run_id))), "")
 
     def path_to(self, run_id: UUID | None) -> tuple[str, ...]:
         """The names of the nodes and tools within which a run takes place."""

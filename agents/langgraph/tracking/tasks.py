@@ -252,13 +252,14 @@ class TaskTracker(GraphCallbackHandler):
     ) -> None:
         name = serialized["name"]
         self._notice_retry(parent_run_id, kwargs.get("tags"))
-        self._record_within_task(run_id, parent_run_id, name)
+        self._runs.add(run_id, parent_run_id, self._runs.task_around(parent_run_id), name, kwargs.get("tool_call_id"))
         self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
         self._transaction.graph_tools.tool_started(name, metadata or {})
 
         if attempt := self._runs.task_around(run_id):
             # A resumed run may begin with this task, and the policy must still know what the thread has read.
             attempt.task.messages = attempt.task.messages or current_messages()
+            attempt.task.outer_call_ids[run_id] = self._runs.call_around(parent_run_id)
             # A tool that another tool calls is not one of the calls in the model's message.
             if not self._runs.tool_of(parent_run_id):
                 call_id = kwargs.get("tool_call_id")
@@ -278,7 +279,7 @@ class TaskTracker(GraphCallbackHandler):
         self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
         # A retriever may run a graph or a declared tool, whose callbacks name it as their parent.
-        self._record_within_task(run_id, parent_run_id)
+        self._runs.add(run_id, parent_run_id, self._runs.task_around(parent_run_id))
         self._transaction.reads.record_read()
 
     @override
@@ -398,10 +399,6 @@ class TaskTracker(GraphCallbackHandler):
             return None
         return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]])
 
-    def _record_within_task(self, run_id: UUID, parent_id: UUID | None, tool: str = "") -> None:
-        """Register a LangChain run that belongs to the same task as its parent."""
-        self._runs.add(run_id, parent_id, self._runs.task_around(parent_id), tool)
-
     def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
         """Unblock the calls of the same message that are waiting for this one."""
         attempt = self._runs.task_around(run_id)
@@ -473,9 +470,7 @@ class TaskTracker(GraphCallbackHandler):
         else:
             children = ChildTaskNumbering(task_id, self._transaction, may_be_resumed=self.completion.continues)
         counters = ScratchpadCounters.of_starting_task(task_id)
-        if counters and not earlier:
-            children.number_with(counters)
-        children.begin_attempt(task)
+        children.begin_attempt(task, counters)
 
         attempt = TaskAttempt(
             task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call, counters

@@ -2,6 +2,8 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A model that corrects its refused call keeps its work, and the report lists what was replaced."""
 
+import asyncio
+from concurrent.futures import wait
 from contextlib import suppress
 from typing import Annotated, Any
 
@@ -9,7 +11,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, SummarizationMiddleware
 from langchain_core.messages import AIMessage, ToolMessage
-from langchain_core.tools import ToolException
+from langchain_core.tools import ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
@@ -97,6 +99,136 @@ def test_an_entrypoint_that_runs_the_agents_loop_takes_a_correction(
         sagas.wrap(agent).invoke(["go"])
 
     assert desk.booked == booked
+
+
+def booking_task(desk: Desk, *, returns_refusal: bool) -> Any:
+    @task
+    def book(what: str) -> object:
+        with suppress(*[ToolException] * returns_refusal):
+            return desk.book(what)
+        return None
+
+    return book
+
+
+@pytest.mark.parametrize("returns_refusal", [False, True])
+@pytest.mark.parametrize("asks_first", [False, True])
+def test_a_later_task_corrects_a_refusal(sagas: Countermand, *, returns_refusal: bool, asks_first: bool) -> None:
+    desk = Desk(alternatives=["what"])
+    book = booking_task(desk, returns_refusal=returns_refusal)
+
+    def node(_state: object) -> None:
+        with suppress(ToolException):
+            book("car").result()
+        book(interrupt("What else?") if asks_first else "van").result()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    if asks_first:
+        graph.invoke(Command(resume="van"), THREAD)
+
+    assert desk.booked == ["van"]
+
+
+def test_a_task_that_was_started_without_a_look_at_a_refusal_does_not_correct_it(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
+    book = booking_task(desk, returns_refusal=True)
+
+    def node(_state: object) -> None:
+        # The first task may end at any time, as it does here.
+        wait([first := book("car")])
+        for future in [first, book("van")]:
+            future.result()
+
+    with pytest.raises(SagaRolledBack, match="no cars"):
+        sagas.wrap(chain(node)).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["van"], [])
+
+
+@pytest.mark.parametrize(("is_later", "booked"), [(True, ["van"]), (False, [])])
+async def test_an_async_task_corrects_only_one_that_was_awaited_before(
+    sagas: Countermand, *, is_later: bool, booked: list[str]
+) -> None:
+    desk = Desk(alternatives=["what"])
+    refused = asyncio.Event()
+
+    @task
+    async def book(what: str) -> None:
+        if what == "van":
+            await refused.wait()
+        with suppress(ToolException):
+            await desk.book.ainvoke({"what": what})
+        refused.set()
+
+    async def node(_state: object) -> None:
+        first = book("car")
+        if is_later:
+            await first
+        await asyncio.gather(first, book("van"))
+
+    with suppress(SagaRolledBack):
+        await sagas.wrap(chain(node)).ainvoke(GO)
+
+    assert (desk.made, desk.booked) == (["van"], booked)
+
+
+def planner(desk: Desk) -> Any:
+    @tool
+    def plan(what: str) -> str:
+        """Book something, with all that it needs."""
+        try:
+            return str(desk.book(what))
+        except ToolException as error:
+            return str(error)
+
+    return plan
+
+
+@pytest.mark.parametrize("alternatives", ["any", ["what"]])
+def test_a_model_corrects_a_refusal_through_an_undeclared_tool(sagas: Countermand, alternatives: object) -> None:
+    desk = Desk(alternatives=alternatives)
+
+    sagas.wrap(desk.agent("plan:car", "plan:van", tools=[planner(desk)]), reads=["plan"]).invoke(GO)
+
+    assert desk.booked == ["van"]
+
+
+def test_the_undeclared_tools_of_one_message_do_not_correct_each_other(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
+    model = Scripted(script=["plan:car plan:van"])
+    graph = chain(lambda state: {"messages": [model.invoke(state["messages"])]}, ToolNode([planner(desk)]))
+
+    with pytest.raises(SagaRolledBack, match="no cars"):
+        sagas.wrap(graph, reads=["plan"]).invoke(GO, {"max_concurrency": 1})
+
+    assert (desk.made, desk.booked) == (["van"], [])
+
+
+@pytest.mark.parametrize(
+    ("responses", "alternatives", "booked"),
+    [
+        (["suite", "room"], "any", ["room"]),
+        (["suite", "villa", "room"], ["what"], ["room"]),
+        pytest.param(["suite", "room"], (), [], id="no alternatives"),
+        pytest.param(["suite taxi", "room"], "any", [], id="one call for two"),
+    ],
+)
+def test_a_later_response_corrects_one_that_its_node_has_discarded(
+    sagas: Countermand, responses: list[str], alternatives: object, booked: list[str]
+) -> None:
+    desk = Desk(alternatives=alternatives)
+    calls = [[asks("book", what=what).tool_calls[0] for what in response.split()] for response in responses]
+    model = says(*(AIMessage("", tool_calls=each) for each in calls))
+
+    def think(state: MessagesState) -> Any:
+        *_discarded, accepted = (model.invoke(state["messages"]) for _ in responses)
+        return {"messages": [accepted]}
+
+    with suppress(SagaRolledBack):
+        sagas.wrap(chain(think, ToolNode([desk.book]))).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["room"], booked)
 
 
 def test_two_agents_may_make_equal_calls(sagas: Countermand, desk: Desk) -> None:
