@@ -20,7 +20,7 @@ from sqlalchemy import Connection
 from countermand.agents.batch.lines import MAX_LINES, BatchLine, InvalidBatchLine
 from countermand.agents.batch.snapshot import lines_of_0_6, with_lost_attempts
 from countermand.agents.batch.state import BatchItem, BatchSettings
-from countermand.agents.batch.store import StoredBatch, no_check
+from countermand.agents.batch.store import StoredBatch, load_erased_lines, no_check
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted
@@ -181,12 +181,13 @@ async def duplicate_check(
     added |= {item.request: item.line for item in queued}
     sagas = await records_of(batch.client).with_effects_for([*added], settings.principal.tenant)
     recorded = [(saga.partition("/")[0], request) for saga, request in sagas.items()]
-    old_lines = await lines_of_0_6(batch.client, settings.principal.stored.tenant, added)
-    recorded += [(item.batch, item.identity) for item in old_lines]
+    tenant = settings.principal.stored.tenant
+    unlisted = [*await lines_of_0_6(batch.client, tenant, added), *await load_erased_lines(batch.client, tenant)]
+    recorded += [(item.batch, item.identity) for item in unlisted]
     executed = [outcome for outcome in TurnOutcome if outcome.executed]
 
     def check(connection: Connection) -> None:
-        stored = connection.execute(jobs.repeated_items(batch.key, executed))
+        stored = connection.execute(jobs.repeated_items(batch.client.namespace, batch.state.id, executed))
         by_batch = defaultdict[str, dict[str, BatchLine]](dict)
         for other, request in (*recorded, *stored):
             if request in added and other != batch.state.id:

@@ -320,7 +320,7 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
         BatchNotFound: There is none.
     """
     yielded: dict[str, TurnOutcome] = {}
-    version = 0
+    is_new = HAS_STARTED
 
     def only_new(items: Sequence[BatchItem]) -> list[EndedAttempt]:
         new = [each for item in items for each in item.ended_attempts if yielded.get(each.saga) is not each.state]
@@ -328,12 +328,12 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
         return new
 
     while True:
-        async for batch, waits in _watch_workflow(client, batch_id, version):
-            version = batch.version
+        async for batch, waits in _watch_workflow(client, batch_id, is_new):
+            is_new = HAS_STARTED & batch.written_later
             yield batch.state.status(waits), only_new(batch.items)
 
-        snapshot = await read_snapshot(client, batch_id, _written_since(version))
-        version = snapshot.stored.version
+        snapshot = await read_snapshot(client, batch_id, is_new)
+        is_new = HAS_STARTED & snapshot.stored.written_later
         yield snapshot.status, only_new(snapshot.items)
         if not snapshot.state.is_active and not snapshot.working:
             return
@@ -342,12 +342,8 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[BatchStat
             await asyncio.wait_for(results, _SNAPSHOT_EVERY)
 
 
-def _written_since(version: int) -> ColumnElement[bool]:
-    return HAS_STARTED & (JobItemRow.version > version)
-
-
 async def _watch_workflow(
-    client: Client, batch_id: str, version: int
+    client: Client, batch_id: str, is_new: ColumnElement[bool]
 ) -> AsyncGenerator[tuple[StoredBatch, dict[str, BatchLineWait]]]:
     """Read the new rows while a workflow keeps them current. Unlike a snapshot, that needs no request for each saga."""
     handle = handle_of(client, batch_id)
@@ -357,11 +353,11 @@ async def _watch_workflow(
             run = await if_found(handle.describe())
             if run is None or run.status is not WorkflowExecutionStatus.RUNNING:
                 return
-            batch = await load_batch(client, batch_id, _written_since(version))
+            batch = await load_batch(client, batch_id, is_new)
             if batch.state.is_interrupted or not batch.state.has_work:
                 return
             yield batch, await handle.query(WAITS, result_type=dict[str, BatchLineWait], rpc_timeout=QUERY_TIMEOUT)
-            version = batch.version
+            is_new = HAS_STARTED & batch.written_later
 
         # Waiting for the result ends the pause early if the batch workflow ends.
         try:

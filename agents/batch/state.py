@@ -89,6 +89,11 @@ class BatchItem(FrozenModel):
         return self.line.known_as or self.request
 
     @property
+    def is_erased(self) -> bool:
+        """Whether it has lost its content, because its user was erased."""
+        return not self.line.text and not self.line.problem
+
+    @property
     def saga(self) -> str:
         """The id of its last attempt's saga."""
         return saga_id(self.batch, self.line, self.attempt)

@@ -2,6 +2,9 @@
 
 Writers are optimistic, because the database's write lock also holds up the audit log. They read, decide and encrypt
 without that lock. The write is refused if a command, or a change of the same lines, has come in between.
+
+For the same reason, no transaction writes many lines. A large change is made in a copy of the batch that has no name,
+so that nobody finds it. One short transaction then gives the batch's name to that copy.
 """
 
 import secrets
@@ -10,11 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial, wraps
+from itertools import batched
 from typing import Any, Self
 
-from sqlalchemy import ColumnElement, Connection, Row, insert, select, true, union, update
+from sqlalchemy import ColumnElement, Connection, Row, case, delete, exists, insert, select, true, union, update
 from temporalio.client import Client
 
+from countermand.agents.batch.lines import MAX_LINES
 from countermand.agents.batch.state import BatchItem, BatchState, ItemChange
 from countermand.saga.audit.database import JobItemRow, JobRow
 from countermand.saga.model.errors import CountermandError
@@ -32,7 +37,7 @@ IS_QUEUED_BUT_CANCELLED = (JobItemRow.state == jobs.QUEUED) & JobItemRow.job.in_
 )
 HAS_STARTED = JobItemRow.saga.is_not(None)
 
-_INSERTED_AT_ONCE = 5_000
+ROWS_AT_ONCE = 5_000
 """Each commit rewrites most of the index of requests. But the audit log waits for it, at this size some 0.1 s."""
 
 
@@ -73,8 +78,8 @@ class StoredBatch:
 
     Attributes:
         client: Has the database and the keys.
-        key: The id of its job's row.
-        version: That of its job's row; 0 if it has none yet.
+        key: The id of its job's row; 0 if it has none yet, like the ``version``.
+        version: That of its job's row.
         state: Its settings and totals.
         items: The lines that the reader has asked for, in their order.
         outdated: Those of them whose sagas may be ahead of their rows.
@@ -90,9 +95,13 @@ class StoredBatch:
     @classmethod
     def new(cls, client: Client, state: BatchState) -> Self:
         """A batch that ``save`` will create."""
-        return cls(
-            client, key=secrets.randbits(63), version=0, state=state.model_copy(update={"created": datetime.now(UTC)})
-        )
+        return cls(client, key=0, version=0, state=state.model_copy(update={"created": datetime.now(UTC)}))
+
+    @property
+    def written_later(self) -> ColumnElement[bool]:
+        """The condition for the lines that were written after this reading; all, if a copy has replaced the batch."""
+        is_same_job = exists().where(JobRow.id == self.key, JobRow.name.is_not(None))
+        return JobItemRow.version > case((is_same_job, self.version), else_=0)
 
     def changes(self, items: Iterable[BatchItem]) -> list[ItemChange]:
         """Pair the items that are new or changed with what was read."""
@@ -121,59 +130,84 @@ class StoredBatch:
             command: Changes the state, after its totals were updated. Without one, any concurrent write is a conflict.
             check: Runs last in the transaction, and may raise to undo it.
         """
-        if not self.version:
-            state = command(self.state.after(changes))
-            await self._create(state, changes, check)
-            return state
+        if self.version and len(changes) <= ROWS_AT_ONCE:
+            return await self._commit(self, changes, command, check)
 
-        rows = dict(zip((change.new.position for change in changes), await self._item_rows(changes), strict=True))
+        has_all_lines = len(self.items) == self.state.counts.total()
+        before = self if has_all_lines else await load_batch(self.client, self.state.id, ALL)
+        lines = {item.position: item for item in (*before.items, *(change.new for change in changes))}
+        copy = replace(self, key=secrets.randbits(63))
+        try:
+            await copy._insert_unnamed([*lines.values()])  # noqa: SLF001 - a copy of this object
+            return await self._commit(copy, changes, command, check)
+        finally:
+            # If this process dies, the unnamed job expires or is erased like any other.
+            await self._remove_unnamed([self.key, copy.key])
+
+    async def _commit(
+        self,
+        target: StoredBatch,
+        changes: Sequence[ItemChange],
+        command: Callable[[BatchState], BatchState],
+        check: Callable[[Connection], None],
+    ) -> BatchState:
+        """Write the next version to this batch's own rows, or to a copy that already has the changed lines."""
+        is_copy = target is not self
 
         def swap(version: int, job: jobs.Columns, items: Sequence[jobs.Columns], connection: Connection) -> bool:
-            if not connection.execute(update(JobRow).filter_by(id=self.key, version=version), job).rowcount:
+            if version and not connection.execute(update(JobRow).filter_by(id=self.key, version=version), job).rowcount:
                 return False
-            jobs.replace_items(self.key, items, version + 1, connection)
+            if is_copy:
+                self._pass_name_to(target.key, job, connection)
+            jobs.replace_items(target.key, items, version + 1, connection)
             check(connection)
             return True
 
+        rows = await self._item_rows([] if is_copy else [change.new for change in changes])
         # Lines end all the time, so a slow command that began again each time would never finish.
         latest = self
         while (latest.key, latest.state.commands) == (self.key, self.state.commands):
             state = command(latest.state.after(changes))
-            job = await self._job_row(state, latest.version + 1)
-            items = [rows[change.new.position] for change in changes]
+            job = await target._job_row(state, latest.version + 1)
             # An item and its saga's record that were written at once would miss each other: see ``mark_outdated``.
-            if await database_of(self.client).write_between_appends(partial(swap, latest.version, job, items)):
+            if await database_of(self.client).write_between_appends(
+                partial(swap, latest.version, job, [*rows.values()])
+            ):
                 return state
             if command is _no_command:
                 break
             latest = await load_batch(self.client, state.id, JobItemRow.version > latest.version)
             changes = _not_yet_made(changes, latest.items)
+            # What the other writer has stored stays, so a copy needs it too.
+            rows |= await target._item_rows(latest.items)
         raise _WriteConflict
 
-    async def _create(
-        self, state: BatchState, changes: Sequence[ItemChange], check: Callable[[Connection], None]
-    ) -> None:
-        """Insert the lines in short transactions. Nobody finds the batch until the last one gives it its name."""
+    def _pass_name_to(self, copy: int, job: jobs.Columns, connection: Connection) -> None:
+        connection.execute(update(JobRow).filter_by(id=self.key).values(name=None))
+        # Another client may have created the batch first, or an erasure may have deleted the copy.
+        is_taken = jobs.find_job(self.client.namespace, self.state.id, connection)
+        if (
+            is_taken
+            or not connection.execute(update(JobRow).filter_by(id=copy), {**job, "name": self.state.id}).rowcount
+        ):
+            raise _WriteConflict
+
+    async def _insert_unnamed(self, items: Sequence[BatchItem]) -> None:
         database = database_of(self.client)
-        namespace = self.client.namespace
-        job = {"id": self.key, "namespace": namespace, **await self._job_row(state, 1)}
+        job = {"id": self.key, "namespace": self.client.namespace, **await self._job_row(self.state, 0)}
         await database.write(lambda connection: connection.execute(insert(JobRow), job))
+        for part in batched(items, ROWS_AT_ONCE, strict=False):
+            rows = await self._item_rows(part)
+            await database.write_between_appends(partial(jobs.insert_items, [*rows.values()]))
 
-        def publish(connection: Connection) -> None:
-            if jobs.find_job(namespace, state.id, connection):
-                raise _WriteConflict
-            connection.execute(update(JobRow).filter_by(id=self.key).values(name=state.id))
-            jobs.replace_items(self.key, (), 1, connection)
-            check(connection)
-
-        try:
-            for first in range(0, len(changes), _INSERTED_AT_ONCE):
-                rows = await self._item_rows(changes[first : first + _INSERTED_AT_ONCE])
-                await database.write(partial(jobs.insert_items, rows, 1))
-            await database.write_between_appends(publish)
-        finally:
-            # If this process dies, the unnamed job expires or is erased like any other.
-            await database.write(partial(jobs.remove_jobs, select(JobRow.id).filter_by(id=self.key, name=None)))
+    async def _remove_unnamed(self, keys: Sequence[int]) -> None:
+        database = database_of(self.client)
+        unnamed = select(JobRow.id).where(JobRow.id.in_(keys), JobRow.name.is_(None))
+        for end in range(ROWS_AT_ONCE, MAX_LINES, ROWS_AT_ONCE):
+            first_rows = delete(JobItemRow).where(JobItemRow.job.in_(unnamed), JobItemRow.position < end)
+            if not await database.write(lambda connection, part=first_rows: connection.execute(part).rowcount):
+                break
+        await database.write(partial(jobs.remove_jobs, unnamed))
 
     async def _job_row(self, state: BatchState, version: int) -> jobs.Columns:
         owner = state.settings.principal.stored
@@ -188,10 +222,10 @@ class StoredBatch:
             "body": body,
         }
 
-    async def _item_rows(self, changes: Sequence[ItemChange]) -> list[jobs.Columns]:
-        items = {self._location_of(item.position): item for _, item in changes}
-        bodies = await seal_all(self.client, items)
-        return [*map(self._item_row, items.values(), bodies, strict=True)]
+    async def _item_rows(self, items: Sequence[BatchItem]) -> dict[int, jobs.Columns]:
+        """Encrypt lines, and return their rows by their positions."""
+        bodies = await seal_all(self.client, {self._location_of(item.position): item for item in items})
+        return {item.position: self._item_row(item, body) for item, body in zip(items, bodies, strict=True)}
 
     def _item_row(self, item: BatchItem, body: bytes) -> jobs.Columns:
         return {
@@ -199,7 +233,8 @@ class StoredBatch:
             "position": item.position,
             "state": item.state,
             "account": item.line.user or "",
-            "request": item.identity,
+            # The envelope has this digest too, and without its key nobody can test a guess of an erased line.
+            "request": jobs.ERASED if item.is_erased else item.identity,
             "saga": item.saga if item.attempt else None,
             "saga_state": item.saga_state,
             "may_be_outdated": item.is_running,
@@ -264,6 +299,14 @@ async def load_states(client: Client, stored_tenant: str) -> list[BatchState]:
     rows = await database_of(client).read(lambda connection: connection.execute(query).all())
     bodies = {_location_of_state(client, job.name, job.id, job.tenant, job.account): job.body for job in rows}
     return await unseal_all(client, bodies, BatchState)
+
+
+async def load_erased_lines(client: Client, stored_tenant: str) -> list[BatchItem]:
+    """Read the erased lines of a tenant's batches that may have effects. No query finds these by their requests."""
+    is_erased = JobItemRow.request == jobs.ERASED
+    has_one = (JobRow.tenant == stored_tenant) & JobRow.id.in_(select(JobItemRow.job).where(is_erased))
+    batches = [await load_batch(client, batch_id, is_erased) for batch_id in await list_batches(client, has_one)]
+    return [item for batch in batches for item in batch.items if item.may_have_effect]
 
 
 async def list_batches(client: Client, condition: ColumnElement[bool] = ALL) -> list[str]:

@@ -19,7 +19,7 @@ from countermand.agents.batch.lines import BatchInvalid, BatchLine
 from countermand.agents.batch.sheets import Sheet, field_name
 from countermand.agents.batch.spellings import plain_words, plainly_spelled, with_other_dates
 from countermand.agents.batch.state import BatchState
-from countermand.agents.batch.store import load_batch, load_states
+from countermand.agents.batch.store import load_batch, load_erased_lines, load_states
 from countermand.agents.batch.templates import Wording, distinct
 from countermand.saga.audit.database import JobItemRow
 from countermand.saga.model.user_accounts import stored_name
@@ -47,6 +47,7 @@ async def with_known_rows(client: Client, file: BatchFile, *, tenant: str, task_
     own, earlier = await asyncio.to_thread(_readings_of, file, wordings)
     earlier |= await asyncio.to_thread(_respelled_lines, lines_of_0_6, file)
     stored = await database_of(client).read(partial(jobs.stored_requests, [*earlier]))
+    stored |= earlier.keys() & {item.identity for item in await load_erased_lines(client, stored_name(tenant))}
     known_as = {number: request for request, number in own.items()}
     known_as |= {earlier[request]: request for request in sorted(stored)}
     return [

@@ -21,6 +21,9 @@ from countermand.saga.records.shared_database import database_of
 QUEUED = "queued"
 RUNNING = "running"
 
+ERASED = "erased"
+"""The ``request`` of an item whose content was erased."""
+
 _REQUESTS_PER_QUERY = 2_000
 
 Columns = Mapping[str, object]
@@ -87,16 +90,17 @@ def remove_jobs(jobs: Select[int], connection: Connection) -> None:
     connection.execute(delete(JobRow).where(JobRow.id.in_(ids)))
 
 
-def insert_items(items: Sequence[Columns], version: int, connection: Connection) -> None:
-    """Add at least one item to a job."""
-    connection.execute(insert(JobItemRow).values(version=version), items)
+def insert_items(items: Sequence[Columns], connection: Connection) -> None:
+    """Add at least one item to a job that has no name yet."""
+    connection.execute(insert(JobItemRow).values(version=1), items)
+    mark_outdated([str(item["saga"]) for item in items if item["saga"]], connection)
 
 
 def replace_items(job: int, items: Sequence[Columns], version: int, connection: Connection) -> None:
     """Write the items of a job's new version."""
     if items:
         connection.execute(_DELETE_ITEM, items)
-        insert_items(items, version, connection)
+        connection.execute(insert(JobItemRow).values(version=version), items)
     # A saga may have closed again since the writer has looked at it.
     connection.execute(_MARK_BY_VERSION, {"of_job": job, "of_version": version})
 
@@ -133,13 +137,15 @@ def stored_requests(requests: Sequence[str], connection: Connection) -> set[str]
     return stored
 
 
-def repeated_items(job: int, executed: Collection[str]) -> Select[Any, str]:
+def repeated_items(namespace: str, name: str, executed: Collection[str]) -> Select[Any, str]:
     """Build the query for a job's queued items whose requests another job of its tenant has executed, or may yet.
 
     It selects the other job's name, and the request. ``executed`` has the states in which an item may have effects.
     """
     own_item = aliased(JobItemRow)
     own_job = aliased(JobRow)
+    named = aliased(JobRow)
+    job = select(named.id).filter_by(namespace=namespace, name=name).scalar_subquery()
     requests = select(own_item.request).where(own_item.job == job, own_item.state == QUEUED)
     is_undone = (RecordRow.saga == JobItemRow.saga) & (RecordRow.state == SagaState.COMPENSATED)
     has_effect = JobItemRow.state.in_([RUNNING, *executed]) & RecordRow.id.is_(None)

@@ -20,6 +20,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.amendments import BatchConflict
 from countermand.agents.batch.state import outcomes_to_retry
+from countermand.agents.batch.store import ROWS_AT_ONCE
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
@@ -235,7 +236,11 @@ class OperatorMachine(RuleBasedStateMachine):
             self.agrees_with_the_model()
 
 
-def test_no_line_runs_twice_or_unasked_and_the_status_is_true(tmp_path: Path, *, full: bool) -> None:
+@pytest.mark.parametrize("rows_at_once", [ROWS_AT_ONCE, 1], ids=["changes in place", "changes in copies"])
+def test_no_line_runs_twice_or_unasked_and_the_status_is_true(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows_at_once: int, *, full: bool
+) -> None:
+    monkeypatch.setattr("countermand.agents.batch.store.ROWS_AT_ONCE", rows_at_once)
     limits = settings(
         max_examples=100 if full else 4,
         stateful_step_count=12,

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from sqlalchemy import Connection, Engine, event
 from temporalio.testing import ActivityEnvironment
 
 from countermand import Principal
@@ -18,7 +19,7 @@ from countermand.agents.batch.maintenance import erase_batches, find_unfinished_
 from countermand.agents.batch.outcomes import LineOutcome
 from countermand.agents.batch.report import read_report
 from countermand.agents.batch.state import FAILED, BatchSettings
-from countermand.agents.batch.store import ALL, BatchNotFound, load_batch
+from countermand.agents.batch.store import ALL, ROWS_AT_ONCE, BatchNotFound, load_batch
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.payloads.encryption import KEY_VARIABLE, new_key
 from countermand.runtime.databases import open_records
@@ -29,7 +30,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import queue_of_batches
 from countermand.settings import Settings
 from countermand.testing.servers import until
-from tests.integration.agents.batch.shop import Shop, lines_of, open_shop
+from tests.integration.agents.batch.shop import Shop, duplicates_of, lines_of, open_shop
 from tests.support.own_graphs import REAL_TEMPORAL, simulated_settings
 from tests.support.sagas.segments import rolled_back
 
@@ -124,15 +125,20 @@ async def test_a_line_is_neither_retried_nor_corrected_to_what_another_batch_has
     assert (await shop.status()).ended == 1
 
 
-async def test_a_slow_command_need_not_begin_again_for_lines_that_the_workflow_has_also_seen_end(shop: Shop) -> None:
+@pytest.mark.parametrize("rows_at_once", [ROWS_AT_ONCE, 1], ids=["in place", "in a copy"])
+async def test_a_slow_command_need_not_begin_again_for_lines_that_the_workflow_has_also_seen_end(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, rows_at_once: int
+) -> None:
     await store(shop, lines_of(FILE))
     await lose_a_dispatch(shop)
     read = await load_batch(await shop.client(), shop.batch, ALL)
     seen = [item.ended(LineOutcome(TurnOutcome.COMMITTED)) for item in read.items if item.is_running]
     await finish(shop)
 
+    monkeypatch.setattr("countermand.agents.batch.store.ROWS_AT_ONCE", rows_at_once)
     await read.save(read.changes(seen), lambda state: state.resumed(state.settings, state.task_queue))
 
+    assert {item.state for item in (await load_batch(read.client, shop.batch, ALL)).items} == {TurnOutcome.COMMITTED}
     assert (await shop.status()).states == {TurnOutcome.COMMITTED: 3}
 
 
@@ -262,6 +268,10 @@ async def test_an_erased_line_of_another_users_batch_does_not_run_again(shop: Sh
     await erase_batches(client, ada)
 
     assert [line.text for line in (await read_report(client, shop.batch)).lines] == ["", "ok bob"]
+    with closing(sqlite3.connect(shop.sagas.settings.state_folder / LOG_FILE)) as database:
+        in_clear = {request for (request,) in database.execute("SELECT request FROM job_items")}
+    assert [line.request_digest in in_clear for line in lines] == [False, False, True]
+    assert await duplicates_of(client, "renamed", lines, BatchSettings(graph=shop.graph)) == ["0", "2"]
     assert not await store(shop, lines)
 
 
@@ -288,6 +298,46 @@ async def test_an_erasure_reaches_the_lines_of_a_batch_that_another_user_has_con
     assert [item.line.text for item in batch.items] == ["", "ok bob"]
     assert str(ada.user) not in batch.state.model_dump_json()
     assert not await run_as("bob", file)
+
+
+async def test_a_large_correction_is_made_whole_or_not_at_all_and_in_short_transactions(shop: Shop) -> None:
+    client = await shop.client()
+    count = 3 * ROWS_AT_ONCE
+    written = [0]
+
+    def begin(connection: Connection) -> None:
+        connection.info["before"] = connection.connection.total_changes
+
+    def commit(connection: Connection) -> None:
+        written.append(connection.connection.total_changes - connection.info.get("before", 0))
+
+    async def texts() -> set[str]:
+        return {item.line.text for item in (await load_batch(client, shop.batch, ALL)).items}
+
+    async def store_all(text: str) -> None:
+        settings = BatchSettings(graph=shop.graph, refuse_duplicates=True)
+        lines = lines_of(dict.fromkeys(map(str, range(count)), text))
+        await batches.start(client, shop.batch, lines, settings, task_queue="unserved")
+        await batches.pause(client, shop.batch)
+
+    await store_all("ok first")
+    await store(shop, lines_of({"7": "ok taken"}), batch="other")
+    with pytest.raises(DuplicateLines):
+        await store_all("ok taken")
+    assert await texts() == {"ok first"}
+
+    event.listen(Engine, "begin", begin)
+    event.listen(Engine, "commit", commit)
+    try:
+        await store_all("ok second")
+    finally:
+        event.remove(Engine, "begin", begin)
+        event.remove(Engine, "commit", commit)
+
+    assert ROWS_AT_ONCE <= max(written) < ROWS_AT_ONCE + 10
+    assert await texts() == {"ok second"}
+    with closing(sqlite3.connect(shop.sagas.settings.state_folder / LOG_FILE)) as database:
+        assert database.execute("SELECT count(*) FROM job_items").fetchone() == (count + 1,)
 
 
 async def test_a_batch_expires_with_the_records(shop: Shop) -> None:
