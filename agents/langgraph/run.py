@@ -512,6 +512,7 @@ class WrappedGraphRun:
             recorder.end(None if self._root.interrupted else self.tracker.output, self._root.interrupts, error)
             run.saga = transaction.saga_client.id if transaction.saga_client.started else ""
             run.principal = transaction.saga_client.start.principal
+            run.thread_changed = self._thread.changed if self._thread else None
             if transaction.served:
                 run.turn = transaction.served.name
                 run.starts_conversation = run.turn == "t1"

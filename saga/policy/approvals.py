@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
+APPROVAL_TIMER = "an approval"
+"""The summary of the timer after which a request expires."""
+
 _NEWEST_ALWAYS_QUERIED = 20
 """This many of the newest sagas are queried even without the memo: Temporal's list may not show a new memo yet."""
 
@@ -179,7 +182,9 @@ class ApprovalManager:
         self._requests[request.id] = request
         try:
             await notify(_notification(request), once_per=step.call.key)
-            in_time = await wait_until(lambda: request.id in self._closed or stopped(), within=expires_in)
+            in_time = await wait_until(
+                lambda: request.id in self._closed or stopped(), within=expires_in, summary=APPROVAL_TIMER
+            )
         except Exception, asyncio.CancelledError:
             # Closing the request makes the saga reject a late decision. Don't use ``finally``, which would also
             # run outside the workflow, when Python exits.

@@ -239,6 +239,8 @@ class _ServedGraphRun:
         checkpointer = self._checkpointer_at(resume_from or self._turn.thread.checkpoint)
         self._graph.checkpointer = checkpointer
         graph_input = await self._graph_input(checkpointer)
+        if recorder := self._transaction.recorder:
+            recorder.outside_change = await self._outside_change()
 
         output = await self._run_graph(graph_input)
 
@@ -307,6 +309,13 @@ class _ServedGraphRun:
             # This field has no reducer, so the input replaces the thread's messages, and has to repeat them.
             return await self._first_input(start.checkpoint["channel_values"].get("messages", ()))
         return await self._first_input(())
+
+    async def _outside_change(self) -> str:
+        """What this run follows that no replay can repeat; empty if there is nothing."""
+        if self._given.checkpoint is None:
+            return "has lost a run, with its worker or in an outage"
+        message = await self._runner.conversations.read_message(self._turn.message_id)
+        return "is an edit of an earlier message" if message and message.edit else ""
 
     def _begin(self, deferred: DeferredSaga | None) -> Transaction:
         """Begin the transaction of this run, and attach it to the turn's saga."""

@@ -79,7 +79,7 @@ _EDITS = {"update", "fork"}
 """The sources of the checkpoints that no task has written."""
 
 WRITER = "countermand_rollback"
-"""The name of the node that adds a notice to a thread."""
+"""The name of the node that adds a notice to a thread, and an entry in the metadata of that notice's checkpoints."""
 
 MERGED = "countermand_merged"
 """The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
@@ -257,6 +257,7 @@ class GraphThread:
         start: The id of the checkpoint that the run starts from, once ``origin`` has read it; None if there is none.
         settings: The application's entries in the run's config. A checkpointer may tell threads apart by one of them,
             such as a user, so each read and write has them all.
+        changed: When anything but our own notices has last changed the thread, once ``origin`` has read that.
         loaded: The checkpoint ``start``, if its run has ended. Any other read or write of the state drops it.
     """
 
@@ -265,6 +266,7 @@ class GraphThread:
     checkpoint_id: str | None
     start: str | None = None
     settings: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
+    changed: datetime | None = field(default=None, init=False)
     loaded: CheckpointTuple | None = field(default=None, init=False, repr=False)
 
     @classmethod
@@ -319,6 +321,8 @@ class GraphThread:
             if is_first_read:
                 self.start = saved.checkpoint["id"]
                 self.loaded = None if awaited_nodes(saved) or saved.pending_writes else saved
+            if self.changed is None and WRITER not in saved.metadata:
+                self.changed = datetime.fromisoformat(saved.checkpoint["ts"])
             if saga_ref := saga_ref_of(saved):
                 return self._origin(saved, saga_ref, edits)
             if saved.metadata.get("source") not in _EDITS:
@@ -517,7 +521,7 @@ class GraphThread:
 
         async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
             settings = self.settings | at.get("configurable", {}) | metadata
-            config: RunnableConfig = {"configurable": settings, "metadata": {**metadata}}
+            config: RunnableConfig = {"configurable": settings, "metadata": {**metadata, WRITER: True}}
             return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)
 
         # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.

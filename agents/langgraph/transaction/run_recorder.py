@@ -12,6 +12,7 @@ import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
+from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast, override
 from uuid import UUID
@@ -170,6 +171,8 @@ class RecordedRun(BaseModel):
     Attributes:
         thread_state: What the first node has got, which includes what the thread has kept from earlier runs.
         starts_conversation: Whether the thread was empty, or the run has forked it.
+        thread_changed: When its thread had last been changed before it began.
+        outside_change: What it follows that no run has done, such as an edit of its served chat.
         turn: The name of a served graph's turn, which may take several runs.
         saga: The id of its saga, if it has one.
         questions: What it has asked, by interrupt id.
@@ -183,6 +186,9 @@ class RecordedRun(BaseModel):
     input: RecordedRunInput = RecordedRunInput()
     thread_state: JsonObject = Field(default={})
     starts_conversation: bool = True
+    thread_changed: datetime | None = None
+    outside_change: str = ""
+    ended: datetime | None = None
     turn: str = ""
     principal: Principal = ANONYMOUS
     saga: str = ""
@@ -201,6 +207,7 @@ class RunRecorder(BaseCallbackHandler):
 
     Attributes:
         recorded: The run that has begun last.
+        outside_change: That of the next run.
     """
 
     run_inline = True
@@ -208,6 +215,7 @@ class RunRecorder(BaseCallbackHandler):
     def __init__(self) -> None:
         _follow_calls_with_own_callbacks()
         self.recorded = RecordedRun()
+        self.outside_change = ""
         self._checkpoint = empty_checkpoint()
         # The names of the graph's channels, until its first node has shown us their values.
         self._channels: Iterable[str] = ()
@@ -220,7 +228,7 @@ class RunRecorder(BaseCallbackHandler):
 
     def begin(self, graph: AnyGraph, given: object, config: RunnableConfig, context: object) -> None:
         """Record the arguments of a run. ``given`` is its input."""
-        self.recorded = RecordedRun()
+        self.recorded = RecordedRun(outside_change=self.outside_change)
         self._attempts.clear()
         self._channels = graph.channels if isinstance(given, dict) else ()
         with never_failing():
@@ -241,6 +249,7 @@ class RunRecorder(BaseCallbackHandler):
 
     def end(self, output: object, interrupts: Sequence[Interrupt], error: BaseException | None) -> None:
         """Record how the run has stopped. ``output`` is None unless it has reached its end."""
+        self.recorded.ended = datetime.now(UTC)
         self.recorded.interrupts = [interrupt.id for interrupt in interrupts]
         for interrupt in interrupts:
             if not is_approval(interrupt) and (question := _question_in(for_recording(interrupt.value))):

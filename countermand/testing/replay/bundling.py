@@ -39,13 +39,19 @@ from countermand.testing.replay.bundle import (
     BundledStep,
     ReplayBundle,
 )
+from countermand.testing.replay.outside_changes import outside_changes
 
 _DECISIONS = {"countermand.approve": "approve", "countermand.refuse": "reject"}
 """The updates by which the inbox decides an approval, and the same decisions in a resume value."""
 
 
 async def make_bundle(client: Client, runs: Sequence[RecordedRun], graph: str = "") -> ReplayBundle:
-    """Make the bundle of a conversation. Raises ``CountermandError`` if one of its messages is not recorded."""
+    """Make the bundle of a conversation. Raises ``CountermandError`` unless its recorded runs are all of it."""
+    async for change in outside_changes(client, runs):
+        raise CountermandError(
+            f"no replay can repeat the conversation, because {change}: pass the id of an earlier saga to stop after "
+            "that one, or record another conversation"
+        )
     groups = _runs_by_message(runs)
     messages = await bundle_messages(client, groups)
     if (
