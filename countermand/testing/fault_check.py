@@ -37,7 +37,7 @@ from countermand.testing.replay.driver import NO_FAULT, ReplayDriver, ReplayRun,
 from countermand.testing.replay.findings import findings_of_no_effect, findings_of_residuals, findings_of_state
 from countermand.testing.replay.options import ReplayOptions
 from countermand.testing.replay.player import ObservedAttempt, RealTools, undeclared_tools_in
-from countermand.testing.replay.report import CheckReport, Finding, RunReport
+from countermand.testing.replay.report import CheckReport, Finding, RunReport, diff_of
 
 _NOT_REPEATABLE = "A second customer's calls were refused. To test this, use a message that can succeed three times."
 _PLAIN = "plain and wrapped"
@@ -174,15 +174,17 @@ class _FaultCheck:
 
         for invalid in self._invalid_arguments() if InjectedFault.INVALID_ARGUMENT in self.faults else ():
             yield await self._with_invalid_argument(invalid)
-        noted: set[str] = set()
+        not_killed: set[str] = set()
         for point in self._fault_points():
             report, run = await self.driver.run(point)
-            new_notes = {*self._notes_on_kill(run)} - noted
-            noted |= new_notes
-            yield report.model_copy(update={"notes": (*report.notes, *new_notes)})
+            yield report
             if report.finding and point.fault is InjectedFault.ROLLBACK:
                 # All later faults would be blamed for an undo that never works.
                 return
+            if point.fault is InjectedFault.KILL and not report.finding:
+                not_killed |= run.injector.undone_here
+        if not_killed:
+            yield self._skipped_kill(not_killed)
         if InjectedFault.OTHER_CUSTOMERS in self.faults:
             yield await self._with_other_customers()
         # No undo removes the person's change, so it would still be at the providers in any later run.
@@ -242,11 +244,11 @@ class _FaultCheck:
         if graph and not graph.checkpointer and any(message.approvals for message in self.first.actual.messages):
             yield "Under invoke(), an approval needs a checkpointer: give the graph one, or declare approval='never'."
 
-    def _notes_on_kill(self, run: ReplayRun) -> Iterator[str]:
-        if run.injector.point.fault is InjectedFault.KILL and not run.injector.undoes_elsewhere:
-            fresh = self.driver.fresh_process
-            why = fresh.why_unusable if fresh else "that needs 'countermand check' with --state"
-            yield f"Not tested: the undos in a fresh process, since {why or 'it has no such tool'}."
+    def _skipped_kill(self, tools: Collection[str]) -> RunReport:
+        fresh = self.driver.fresh_process
+        why = fresh.why_unusable if fresh else "that needs 'countermand check' with --state"
+        note = f"Not tested: the undos of {', '.join(sorted(tools))} in a fresh process, since {why}."
+        return RunReport(name=InjectedFault.KILL, fault=InjectedFault.KILL, notes=(note,), is_skipped=True)
 
     def _fault_points(self) -> Iterator[FaultPoint]:
         """Yield each chosen fault at each write where it can happen."""
@@ -346,7 +348,47 @@ class _FaultCheck:
                     notes = () if finding else (_NOT_REPEATABLE,)
                     return RunReport(name=fault, fault=fault, finding=finding, notes=notes, is_skipped=not finding)
             findings = await _revoke_out_of_order(run.observed, saga_ids[1], saga_ids[2], states)
+        if not findings and _made_once(run.observed, *states[:3]):
+            findings = await self._revoke_first_of_two()
         return RunReport(name=fault, fault=fault, finding=next(iter(findings), None))
+
+    async def _revoke_first_of_two(self) -> list[Finding]:
+        """Look for an undo that deletes what its call has created for later customers too, such as a shared folder."""
+        async with self.driver.running(FaultPoint(InjectedFault.OTHER_CUSTOMERS)) as run:
+            first = await self.driver.converse(run)
+            with_first = await run.injector.state()
+            await self.driver.converse(run)
+            with_both = await run.injector.state()
+            await run.observed.revoke(first)
+            with_second = await run.injector.state()
+            await run.observed.revoke(run.observed.saga_ids)
+
+        # The two customers' rows have other ids. But the second alone must have as much as the first had alone.
+        before = run.observed.before
+        if len(_changes(run.observed, before, with_second)) >= len(_changes(run.observed, before, with_first)):
+            return []
+        lost = with_both.differing(with_second)
+        return [
+            Finding(
+                problem="the first customer's undos have removed something that the second has relied on",
+                diff=diff_of(with_both.describe(lost), with_second.describe(lost)),
+                advice="Declare a get-or-create restorable, or let its undo keep an object that others still use.",
+            )
+        ]
+
+
+def _changes(run: ObservedRun, before: ProviderState, after: ProviderState) -> set[str]:
+    """The paths that differ, as far as only their tools' own undos decide about them.
+
+    A revocation does not restore an object that a later saga shares, but a test's revocation skips that preview.
+    """
+    restorable = {path for write in run.injector.writes if write.tool.is_restorable for path in write.changed}
+    return before.differing(after) - run.irreversible_paths() - restorable
+
+
+def _made_once(run: ObservedRun, before: ProviderState, with_first: ProviderState, with_both: ProviderState) -> bool:
+    """Whether the first customer has changed more than the second."""
+    return len(_changes(run, before, with_first)) > len(_changes(run, with_first, with_both))
 
 
 def _failures_of(run: ReplayRun) -> list[str]:

@@ -220,7 +220,7 @@ class FaultInjector(ToolInterceptor):
         doubled: What the second delivery of a repeated request has changed.
         accepts_stale: Whether the provider accepted a write with a stale version.
         unknown_elsewhere: The tools that no other process could find, after a kill.
-        undoes_elsewhere: Whether the undos after a kill have moved to the fresh process.
+        undone_here: The tools whose undos have run in this process, and not in the fresh one.
     """
 
     def __init__(
@@ -240,7 +240,8 @@ class FaultInjector(ToolInterceptor):
         self.doubled: list[str] = []
         self.accepts_stale = False
         self.unknown_elsewhere: list[str] = []
-        self.undoes_elsewhere = False
+        self.undone_here: set[str] = set()
+        self._undoes_elsewhere = False
         self._fresh_process = fresh_process
         self._activities = activities
         self._read_state = read_state
@@ -258,6 +259,11 @@ class FaultInjector(ToolInterceptor):
         for write in list(self.writes):
             found.update(await self._run_on_worker(write, _effects_of(write)))
         return ProviderState(found)
+
+    @property
+    def fault_name(self) -> str:
+        """The fault that was really tested. Undos that stay in their process lose only their callers' contexts."""
+        return "lost context" if self.point.fault is InjectedFault.KILL and self.undone_here else self.point.fault
 
     async def probe_misses(self, write: ObservedWrite) -> bool:
         """Whether a tool's own probe denies an effect that the state has shown, and that no later write has touched."""
@@ -485,7 +491,7 @@ class FaultInjector(ToolInterceptor):
             self.restore_tools()
         elif self._fresh_process:
             async with heartbeats():
-                self.undoes_elsewhere = await self._fresh_process.shares(await self.state())
+                self._undoes_elsewhere = await self._fresh_process.shares(await self.state())
 
     # Undos.
 
@@ -494,8 +500,9 @@ class FaultInjector(ToolInterceptor):
         tool = self._activities().registry.find(write.tool.name)
         fresh = self._fresh_process
         # A tool with a lifespan needs the connections that only a running worker opens.
-        if fresh and tool and self.undoes_elsewhere and write.changed and not runs_on_worker(tool):
+        if fresh and tool and self._undoes_elsewhere and write.changed and not runs_on_worker(tool):
             return replacing(tool, "undo", partial(fresh.undo, tool.name))
+        self.undone_here.add(write.tool.name)
         return nullcontext()
 
     async def _undo(self, step: UndoInput, run: _RunActivity) -> object:

@@ -65,10 +65,10 @@ class _Failure:
 
 
 class FreshProcess:
-    """The first process's side. ``why_unusable`` is the reason for the last no of ``shares``."""
+    """The first process's side. ``why_unusable`` says why an undo has not moved."""
 
     def __init__(self, connection: Connection[Any, Any]) -> None:
-        self.why_unusable = ""
+        self.why_unusable = "they need a worker's connections, or the state does not show their effects"
         self._connection = connection
         self._first_state: JsonValue | _Failure = None
         self._has_seen_change = False
@@ -108,8 +108,10 @@ class FreshProcess:
             self.why_unusable = f"it has failed with {seen.message}"
             return False
         self._has_seen_change |= seen != self._first_state
+        if self._has_seen_change and not state.differing(ProviderState(seen)):
+            return True
         self.why_unusable = "it reads another state, as it does if your providers are variables"
-        return self._has_seen_change and not state.differing(ProviderState(seen))
+        return False
 
     async def undo(self, tool: str, call: StepContext, args: BaseModel, result: BaseModel | None) -> UndoResult:
         """Stand in for a tool's undo."""

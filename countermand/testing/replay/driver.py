@@ -155,7 +155,7 @@ class ReplayDriver:
                     f"the fault '{point.fault}' can't happen at {point.tool}: the run does not reach that call, or its "
                     "declaration rules the fault out. Reset your providers before each run, or choose another fault"
                 )
-            name = f"{point.fault} at {target.description if target else point.tool}"
+            name = f"{run.injector.fault_name} at {target.description if target else point.tool}"
         report = RunReport(
             name=name,
             fault=point.fault,

@@ -296,12 +296,14 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
         agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[InjectedFault.KILL]
     )
 
+    why = "that needs 'countermand check' with --state"
     assert str(report).splitlines() == [
         "PASSED plain and wrapped",
         "PASSED no fault",
-        "PASSED kill at book(item='flight')",
-        "    Not tested: the undos in a fresh process, since that needs 'countermand check' with --state.",
-        "PASSED kill at insure(item='for 44')",
+        "PASSED lost context at book(item='flight')",
+        "PASSED lost context at insure(item='for 44')",
+        "SKIPPED kill",
+        f"    Not tested: the undos of book, insure in a fresh process, since {why}.",
         "0 failed, 4 passed",
     ]
     assert (agency.asked, items) == (3, ["for 41", "for 44"])
@@ -441,6 +443,31 @@ def test_a_value_that_follows_from_all_bookings_belongs_to_no_customer() -> None
     report = report_of(agency, [booking(agency)], state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert report.passed, str(report)
+
+
+@pytest.mark.parametrize("repaired", [False, True])
+def test_an_undo_must_keep_what_its_call_has_created_for_later_customers_too(repaired: bool) -> None:
+    agency, groups = Agency(), dict[str, str]()
+
+    @tool
+    def book(item: str, idempotency_key: str) -> int | None:
+        """Book an item, in a group that its first customer creates."""
+        groups.setdefault(item, idempotency_key)
+        return agency.book(item, idempotency_key)
+
+    def cancel(call: Call) -> None:
+        agency.cancel(call)
+        if not agency.rows if repaired else groups.get(call.args["item"]) == call.key:
+            groups.pop(call.args["item"], None)
+
+    def state() -> object:
+        return {"rows": agency.rows, "groups": [*groups]}
+
+    tools = [compensable(undo=cancel, undo_by="fenced_key")(book)]
+    report = report_of(agency, tools, state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
+
+    assert ("have removed something that the second has relied on" in str(report)) != repaired
+    assert (report.passed, state()) == (repaired, {"rows": {}, "groups": []})
 
 
 def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:

@@ -84,4 +84,5 @@ def test_providers_that_are_variables_keep_their_undos_and_it_says_so(tmp_path: 
     result = checked(tmp_path, state=f"[{IN_FILES}, remembered]", lookup=FROM_MEMORY)
 
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "Not tested: the undos in a fresh process, since it reads another state" in result.stdout
+    assert "PASSED kill" not in result.stdout
+    assert "SKIPPED kill\n    Not tested: the undos of book, pay in a fresh process, since it reads" in result.stdout
