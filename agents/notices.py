@@ -13,7 +13,8 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Literal
+from datetime import datetime
+from typing import Literal, TypedDict, cast
 
 from pydantic import JsonValue
 
@@ -23,6 +24,7 @@ from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.reports import (
+    ApprovalRequest,
     CauseKind,
     CompensationStatus,
     ResidualStatus,
@@ -122,7 +124,51 @@ class CustomerNotice(FrozenModel):
         return " ".join(filter(None, sentences))
 
 
-NoticeRenderer = Callable[[CustomerNotice], str]
+class CustomerApproval(FrozenModel):
+    """A text approval, which asks the customer for a yes or a no.
+
+    Attributes:
+        request: The call. If it has a ``requester``, another person has to approve it before a yes counts.
+        may_repeat: Whether it may repeat an earlier call of the conversation that is still in effect.
+        is_irreversible: Whether it can't be undone.
+        english: The default text.
+        principal: The user and tenant, by which to choose a language.
+    """
+
+    request: ApprovalRequest
+    may_repeat: bool
+    is_irreversible: bool
+    english: str
+    principal: Principal
+
+
+class CustomerReply(FrozenModel):
+    """A reply in a served chat that needs a remark besides the agent's own words.
+
+    Attributes:
+        answer: The agent's words; empty if it has given none.
+        is_cut: Whether the model has stopped before their end, or has refused to answer.
+        open_until: If nothing is final yet, when all is undone unless the customer writes again.
+        english: The default text.
+        principal: The user and tenant, by which to choose a language.
+    """
+
+    answer: str
+    is_cut: bool
+    open_until: datetime | None
+    english: str
+    principal: Principal
+
+
+class CustomerTexts(TypedDict, total=False):
+    """For ``wrap(notice=...)``: a function for each kind of text that a customer reads."""
+
+    notice: Callable[[CustomerNotice], str]
+    approval: Callable[[CustomerApproval], str]
+    reply: Callable[[CustomerReply], str]
+
+
+NoticeRenderer = Callable[[CustomerNotice], str] | CustomerTexts
 
 _OPENINGS: dict[_Event, str] = {
     "failed": "{request} was not completed",
@@ -143,20 +189,38 @@ def _listed(effects: Sequence[NoticeEffect]) -> str:
     return "; ".join(effect.description for effect in effects)
 
 
+def is_renderer(given: object) -> bool:
+    """Whether a value is a ``NoticeRenderer`` or None."""
+    if not isinstance(given, dict):
+        return given is None or callable(given)
+    texts = cast("dict[str, object]", given)
+    return texts.keys() <= CustomerTexts.__optional_keys__ and all(map(callable, texts.values()))
+
+
+def texts_in(renderer: NoticeRenderer | None) -> CustomerTexts:
+    """The application's functions. One that is given alone writes only notices."""
+    return {"notice": renderer} if callable(renderer) else renderer or {}
+
+
 async def render(notice: CustomerNotice, renderer: NoticeRenderer | None) -> str:
-    """Return the application's text for a notice. If it has none, or fails, return the default."""
-    if renderer is None:
-        return notice.in_english()
+    """Return the application's text for a notice, or else the default."""
+    return await in_own_words(notice, texts_in(renderer).get("notice"), notice.in_english(), notice.reference)
+
+
+async def in_own_words[T](facts: T, write: Callable[[T], str] | None, default: str, saga_id: str) -> str:
+    """Return what the application's function writes. If it has none, or that fails, return the default."""
+    if write is None:
+        return default
     try:
         # The function may block, as when it looks up its user's language.
-        text = await asyncio.wait_for(asyncio.to_thread(renderer, notice), _RENDER_SECONDS)
+        text = await asyncio.wait_for(asyncio.to_thread(write, facts), _RENDER_SECONDS)
         # This raises for anything but a text.
         if str.strip(text):
             return text
-        logger.error("saga %s: the notice function returned no text, so the default is used", notice.reference)
+        logger.error("saga %s: the notice function returned no text, so the default is used", saga_id)
     except Exception:
-        logger.exception("saga %s: the notice function failed, so the default is used", notice.reference)
-    return notice.in_english()
+        logger.exception("saga %s: the notice function failed, so the default is used", saga_id)
+    return default
 
 
 # From a saga's report to the facts.

@@ -13,7 +13,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome, ending_of
 from countermand.agents.messages import Message, NoticeKind, as_notice
 from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
-from countermand.agents.notices import NoticeRequest
+from countermand.agents.notices import CustomerReply, NoticeRequest
 from countermand.cache.values import ContextRef
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
@@ -125,6 +125,7 @@ class TurnResult(StoredModel):
         amounts: For a line of a batch, the money in its steps' results, by step number and field.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
+        own_text: The reply as the application's ``notice`` has written it, if it has.
     """
 
     session: str | None
@@ -140,6 +141,7 @@ class TurnResult(StoredModel):
     amounts: dict[int, dict[str, Money]] = Field(default={}, exclude_if=not_)
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)
+    own_text: str = Field(default="", exclude_if=not_)
 
     @property
     def ending(self) -> TurnOutcome:
@@ -149,6 +151,22 @@ class TurnResult(StoredModel):
     @property
     def text(self) -> str:
         """The answer to the user."""
+        return self.own_text or self._in_english()
+
+    def reply_to(self, principal: Principal) -> CustomerReply | None:
+        """The facts for the application's own text; None if we add no remark, or it is a rollback's notice."""
+        said = [message for message in self.messages if not _is_tool_error(message)] or [AIMessage("")]
+        last = said[-1]
+        answer = "" if last.text == without_answer(self.saga).text else last.text
+        english = self._in_english()
+        if english == answer or self.ending is TurnOutcome.KEPT:
+            return None
+        is_cut = isinstance(last, AIMessage) and bool(why_incomplete(last))
+        return CustomerReply(
+            answer=answer, is_cut=is_cut, open_until=self.open_until, english=english, principal=principal
+        )
+
+    def _in_english(self) -> str:
         # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
         said = [message for message in self.messages if not _is_tool_error(message)]
         answer = _shown(said[-1]) if said else _NO_ANSWER

@@ -18,6 +18,7 @@ approval at a time, and the next run removes that interrupt from the thread befo
 """
 
 import hashlib
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal, Self, cast
@@ -27,10 +28,11 @@ from pydantic import BaseModel, Field
 
 from countermand.agents.langgraph.internals import is_unaddressed_answer, names_interrupts, new_interrupt
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, first_difference
+from countermand.agents.notices import CustomerApproval, NoticeRenderer, in_own_words, texts_in
 from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool_descriptor import NO_UNDO
-from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject, Principal
 
 REPEAT = "repeat"
 """The rule by which a call is refused, or needs an approval, because it may repeat an effect that was not undone."""
@@ -43,12 +45,18 @@ _ID_PREFIX = "a9940ba1ca11"
 
 _ID_LENGTH = 32
 
-_PLAIN_ANSWERS: dict[str, Literal["approve", "reject"]] = {
-    "yes": "approve",
-    "y": "approve",
-    "no": "reject",
-    "n": "reject",
-}
+_ENGLISH_ANSWERS = [("yes", "no"), ("y", "n")]
+
+_OTHER_ANSWERS = [
+    *[("ja", no) for no in ("nein", "nee", "nej", "nei")],
+    *[(yes, "no") for yes in ("sí", "sì")],
+    *[("oui", "non"), ("sim", "não"), ("tak", "nie"), ("ano", "ne"), ("igen", "nem"), ("kyllä", "ei"), ("da", "nu")],
+    *[("evet", "hayır"), ("да", "нет"), ("так", "ні"), ("ναι", "όχι"), ("نعم", "لا"), ("כן", "לא")],  # noqa: RUF001
+    *[("はい", "いいえ"), ("是", "否"), ("예", "아니요"), ("ya", "tidak")],
+]
+"""Yes and no in other languages. A pair counts only if the question offers it, since "ja" is also Polish for "I"."""
+
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
 
 
 class EditedToolCall(BaseModel):
@@ -163,10 +171,11 @@ def interrupt_for(approval: ApprovalRequest) -> Interrupt:
     return new_interrupt(request, request_ref.interrupt_id, ApprovalResponse)
 
 
-def text_interrupt_for(approval: ApprovalRequest) -> Interrupt:
-    """The interrupt that asks for an approval in sentences, which a customer may read."""
-    # In its ``repr``, no argument can add lines that look like ours.
-    sentences = [f"May I call {approval.tool}({in_words(approval.args)})?", *_warnings(approval)]
+async def text_interrupt_for(
+    approval: ApprovalRequest, summary: str, principal: Principal, renderer: NoticeRenderer | None
+) -> Interrupt:
+    """The interrupt that asks for an approval in sentences, which a customer may read. ``summary`` is its tool's."""
+    sentences = [_question(approval, summary), *_warnings(approval)]
     if approval.undo == NO_UNDO:
         sentences.append("This can't be undone.")
     if approval.requester:
@@ -174,7 +183,28 @@ def text_interrupt_for(approval: ApprovalRequest) -> Interrupt:
         sentences.append("Another person has to approve it. Answer yes once they have, or no to withdraw it.")
     else:
         sentences.append("Please answer yes or no.")
-    return Interrupt(" ".join(sentences), ApprovalRequestRef.about(approval).interrupt_id)
+    facts = CustomerApproval(
+        # As in ``_warnings``, only an approver reads the current values.
+        request=approval.model_copy(update={"current": None}) if approval.requester else approval,
+        may_repeat=approval.rule == REPEAT,
+        is_irreversible=approval.undo == NO_UNDO,
+        english=" ".join(sentences),
+        principal=principal,
+    )
+    text = await in_own_words(facts, texts_in(renderer).get("approval"), facts.english, approval.id.rpartition(":")[0])
+    return Interrupt(text, ApprovalRequestRef.about(approval).interrupt_id)
+
+
+def _question(approval: ApprovalRequest, summary: str) -> str:
+    """Ask about a call with all its arguments. In a ``repr``, none can add lines that look like ours."""
+    args = approval.args
+    named = set(_PLACEHOLDER.findall(summary))
+    if not summary or not named <= args.keys():
+        # A summary may also name fields of the result.
+        return f"May I call {approval.tool}({in_words(args)})?"
+    filled = _PLACEHOLDER.sub(lambda placeholder: str(args[placeholder[1]]), summary)
+    others = [f"{name} {value!r}" for name, value in args.items() if name not in named]
+    return f"May I go ahead with {', '.join([repr(filled), *others])}?"
 
 
 def addressed(command: Command[Any], pending: Sequence[Interrupt]) -> Command[Any]:
@@ -218,9 +248,16 @@ def decisions_in(command: Command[Any], pending: Sequence[Interrupt]) -> dict[st
 def _as_decision(answer: object, interrupt: Interrupt) -> ReviewDecision | EditDecision | None:
     """Read the answer to an approval. A text that is not a plain yes or no decides nothing, so the call asks again."""
     if is_text_approval(interrupt) and isinstance(answer, str):
-        verdict = _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold())
-        return ReviewDecision(type=verdict) if verdict else None
+        return _plain_decision(answer.strip().strip(".!¡。").casefold(), interrupt.value.casefold())
     return ApprovalResponse.model_validate(answer).decisions[0]
+
+
+def _plain_decision(word: str, question: str) -> ReviewDecision | None:
+    offered = set(re.findall(r"\w+", question))
+    for yes, no in [*_ENGLISH_ANSWERS, *filter(offered.issuperset, _OTHER_ANSWERS)]:
+        if word in {yes, no}:
+            return ReviewDecision(type="approve" if word == yes else "reject")
+    return None
 
 
 def _describe(approval: ApprovalRequest) -> str:

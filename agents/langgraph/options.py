@@ -19,7 +19,7 @@ from typing import Any, Literal, Self, cast, get_args, get_origin
 from langgraph.runtime import Runtime
 
 from countermand.agents.langgraph.approvals import ApprovalForm
-from countermand.agents.notices import NoticeRenderer
+from countermand.agents.notices import NoticeRenderer, is_renderer
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -145,7 +145,10 @@ class TransactionOptions:
         names = "a list of names, such as ['search', 'get_*']"
         expected: dict[str, tuple[Callable[[object], bool], str]] = {
             "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
-            "notice": (_is_a(Callable, NoneType), "a function that takes a CustomerNotice and returns a text"),
+            "notice": (
+                is_renderer,
+                "a function that returns a text, or a dict of those for notice, approval and reply",
+            ),
             "reads": (_are_names, names),
             "may_end_early": (_are_names, names),
             "on_interrupt": (_are_interrupt_modes, "'commit' or 'hold', or one for each node: {'listen': 'commit'}"),

@@ -19,13 +19,13 @@ from temporalio.exceptions import ApplicationError
 from countermand.agents.chat.serving.deferred_saga import DeferredSaga
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.chat.store import ConversationStore
-from countermand.agents.chat.turn_io import WRITE_NOTICE
+from countermand.agents.chat.turn_io import WRITE_NOTICE, TurnInput, TurnResult
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.chat.workflows.run_io import GraphRunInput, GraphRunOutput
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.models.prices import Prices
-from countermand.agents.notices import NoticeRequest, build_notice, render
+from countermand.agents.notices import NoticeRenderer, NoticeRequest, build_notice, in_own_words, render, texts_in
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.model.errors import CountermandError
@@ -120,11 +120,23 @@ class GraphHost:
     async def write_notice(self, graph: str, request: NoticeRequest) -> str:
         """Return the text of a notice. A worker that lacks the graph writes the default, so that no turn waits."""
         from countermand.agents.langgraph.transaction.rollback_notices import read_steps  # noqa: PLC0415 - as below
+
+        steps, tools = await read_steps(activity.client(), request.report)
+        return await render(build_notice(request, steps, tools), self._renderer_of(graph))
+
+    async def in_own_words(self, turn: TurnInput, result: TurnResult) -> TurnResult:
+        """Let the application write a reply to which we would add a remark in English."""
+        write = texts_in(self._renderer_of(turn.graph.name)).get("reply")
+        reply = result.reply_to(turn.principal) if write else None
+        if reply is None:
+            return result
+        return result.model_copy(update={"own_text": await in_own_words(reply, write, reply.english, result.saga.id)})
+
+    def _renderer_of(self, graph: str) -> NoticeRenderer | None:
         from countermand.agents.langgraph.wrap import wrapping_of  # noqa: PLC0415 - as below
 
         wrapping = wrapping_of(self._added[graph].graph) if graph in self._added else None
-        steps, tools = await read_steps(activity.client(), request.report)
-        return await render(build_notice(request, steps, tools), wrapping.options.notice if wrapping else None)
+        return wrapping.options.notice if wrapping else None
 
     def _runner(self, name: str, lease: timedelta) -> GraphRunner:
         """Return the runner of a graph. The first turn that needs the graph starts the runner."""

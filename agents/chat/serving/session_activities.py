@@ -97,14 +97,14 @@ class SessionActivities:
                 raise
             if not saga.is_needed:
                 await self._record_model_calls(saga, turn)
-                return await transcript.add_answer(_result_without_saga(saga, turn, output), has_saga=False)
+                return await self._add_answer(transcript, _result_without_saga(saga, turn, output), has_saga=False)
 
             handle = activity.client().get_workflow_handle_for(GraphTurn.run, saga.id)
             await handle.signal(GraphTurn.first_run_returned, output)
             # The run may have absorbed the cancel of a worker that exits, which would then wait here forever.
             if output.waits or turn.graph.keep_open or activity.is_cancelled():
                 return None
-            return await transcript.add_answer(await handle.result(), has_saga=True)
+            return await self._add_answer(transcript, await handle.result(), has_saga=True)
 
     @activity.defn(name=FOLLOW_SAGA)
     async def follow_saga(self, request: TurnRequest, failure: RunFailure | None) -> TurnSummary | None:
@@ -176,7 +176,10 @@ class SessionActivities:
             result = await self._result_of_late_message(request, result)
         if result.turn_id != request.message.turn_id:
             return await transcript.add_failure(why_number_is_reused(request.saga_id))
-        return await transcript.add_answer(result, has_saga=True)
+        return await self._add_answer(transcript, result, has_saga=True)
+
+    async def _add_answer(self, transcript: TurnTranscript, result: TurnResult, *, has_saga: bool) -> TurnSummary:
+        return await transcript.add_answer(await self.graphs.in_own_words(transcript.turn, result), has_saga=has_saga)
 
     async def _result_of_late_message(self, request: TurnRequest, last: TurnResult) -> TurnResult:
         """Answer a message whose open saga has ended first. "Yes, book it" would confirm what no longer exists."""

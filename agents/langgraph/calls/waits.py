@@ -49,7 +49,7 @@ class CallWaits:
         # task can. That is enough for a text approval, which the enclosing tasks raise again when they end.
         can_pause = any(task.resumable_id for task in self._task.lineage())
         if uses_text_approval and can_pause:
-            raise await self._suspension(*self._text_approval_interrupts(approval))
+            raise await self._suspension(*await self._text_approval_interrupts(approval))
 
         # No task raises the other kinds of approval interrupt again, so they need the call's own task to be resumable.
         if task_id is None:
@@ -81,16 +81,19 @@ class CallWaits:
         served = self._transaction.served
         return served is not None and bool(served.undeclared)
 
-    def _text_approval_interrupts(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
+    async def _text_approval_interrupts(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
         """The interrupts with which the call pauses its task to ask for a plain yes or no.
 
         A plain yes names no call, so a run prompts only for its first such call. The other calls pause too,
         and ask when the run is resumed.
         """
-        own = text_interrupt_for(approval)
+        transaction = self._transaction
+        tool = transaction.graph_tools.find(approval.tool)
+        principal = transaction.saga_client.start.principal
+        own = await text_interrupt_for(approval, (tool and tool.summary) or "", principal, transaction.options.notice)
         position = self._task.position
         run_name = position[0].graph
-        prompt = self._transaction.text_approvals.setdefault(run_name, TextApprovalPrompt(own))
+        prompt = transaction.text_approvals.setdefault(run_name, TextApprovalPrompt(own))
         is_own_prompt = prompt.interrupt.id == own.id
         if is_own_prompt:
             self._record.await_approval(ApprovalRequestRef.about(approval))

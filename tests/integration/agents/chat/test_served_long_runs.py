@@ -99,3 +99,16 @@ def test_a_later_message_does_not_unsettle_an_alternative(sagas: Countermand) ->
     chat.say("book:car book:bike")
 
     assert (chat.say("book:room commit_transaction:").ending, desk.booked) == ("committed", ["bike", "room"])
+
+
+def test_the_application_writes_a_reply_that_is_not_final(sagas: Countermand, desk: Desk) -> None:
+    texts: Any = {"reply": lambda reply: f"{reply.answer} Gilt bis {reply.open_until:%Y}, {reply.principal.user}."}
+    agent: Any = create_agent(Obedient(script=()), [desk.book], middleware=[KeepOpenMiddleware()])
+    served = sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1), notice=texts), name="travel")
+    chat = sagas.chat(served, principal=Principal(user="ada"))
+
+    held = chat.say("book:seat")
+    committed = chat.say("commit_transaction:")
+
+    assert held.text == f"{held.messages[-1].text} Gilt bis {held.open_until:%Y}, ada."
+    assert (committed.text, desk.booked) == (committed.messages[-1].text, ["seat"])

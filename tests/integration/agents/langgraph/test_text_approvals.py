@@ -130,3 +130,35 @@ def test_only_the_approver_reads_the_values_that_a_call_would_overwrite(sagas: C
     assert ("Bob Miller" in question) is not four_eyes
     assert "Bob Miller" in str(report.approvals)
     assert "Bob Miller" not in report.for_customer().model_dump_json()
+
+
+@pytest.mark.parametrize(
+    ("summary", "question"),
+    [
+        ("A {what} for you", "May I go ahead with 'A seat for you'?"),
+        ("A booking", "May I go ahead with 'A booking', what 'seat'?"),
+        ("Booking {number}", "May I call book(what='seat')?"),
+    ],
+)
+def test_a_question_has_its_tools_summary_and_hides_no_argument(
+    sagas: Countermand, summary: str, question: str
+) -> None:
+    desk = Desk(approval="always", summary=summary)
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), approvals="text", notice=lambda _: "Nein")
+
+    assert say(agent, "go") == f"{question} Please answer yes or no."
+    assert (say(agent, "ja"), desk.made) == (f"{question} Please answer yes or no.", [])
+
+
+@pytest.mark.parametrize(("answer", "booked"), [("Ja!", ["seat"]), ("yes", ["seat"]), ("nein", [])])
+def test_a_question_in_another_language_takes_its_own_yes_and_no(
+    sagas: Countermand, answer: str, booked: list[str]
+) -> None:
+    desk = Desk(approval="always")
+    texts: Any = {"approval": lambda asked: f"{asked.request.args['what']} buchen? Bitte ja oder nein."}
+    plain = desk.agent("book:seat", checkpointer=InMemorySaver())
+    agent = sagas.wrap(plain, approvals="text", notice=texts, on_rollback="return")
+
+    assert say(agent, "go") == say(agent, "oui") == "seat buchen? Bitte ja oder nein."
+    assert "buchen?" not in say(agent, answer)
+    assert desk.booked == booked
