@@ -6,6 +6,7 @@ from contextlib import closing
 from functools import partial
 
 from countermand.saga.client.caller_threads import in_thread_of_call, thread_of_call
+from countermand.saga.client.databases.django_transactions import observing_django
 
 Function = Callable[..., object]
 
@@ -17,7 +18,9 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
 
 async def call_undo_function(function: Function, /, *args: object) -> object:
     """Like ``call_function``. Async code has a connection of its own, so it waits until its call's write shows."""
-    returned = await _start(partial(function, *args))
+    # Django's connections belong to the thread on which the function runs.
+    observed = function if inspect.iscoroutinefunction(function) else observing_django()(function)
+    returned = await _start(partial(observed, *args))
     if inspect.iscoroutine(returned) and (origin := thread_of_call.get()):
         with closing(returned):
             origin.check_visible()

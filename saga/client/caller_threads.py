@@ -7,7 +7,7 @@ A database transaction that began after the call could roll the undo back, and l
 own run or block lends its thread, and not from within a later transaction.
 
 Any other undo runs in the background, once the call's transaction has ended. Only Django shows the transactions of a
-thread; ``sqlalchemy_transactions.py`` checks an undo afterwards.
+thread; for SQLAlchemy, see ``databases/uncommitted.py``.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from contextvars import ContextVar, copy_context
 from threading import Thread
 from typing import Any, NamedTuple
 
-from countermand.saga.client.django_transactions import DjangoTransactions
+from countermand.saga.client.databases.django_transactions import DjangoTransactions
 from countermand.saga.client.loop_bridge import CallerJob, SyncCaller, WaitingCaller, outcome_of
 from countermand.saga.model.errors import TransactionOpen
 from countermand.saga.pipeline.attempts import in_thread

@@ -22,7 +22,7 @@ from typing import Any, override
 
 import anyio
 
-from countermand.saga.client.django_transactions import DjangoTransactions
+from countermand.saga.client.databases.django_transactions import DjangoTransactions
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import JsonObject
 

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NoReturn, Self, cast
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
@@ -26,7 +26,7 @@ from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.client.caller_threads import CallingThread, thread_of_call
-from countermand.saga.client.sqlalchemy_transactions import UncommittedWrites
+from countermand.saga.client.databases.uncommitted import UncommittedWrites
 from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
@@ -173,10 +173,11 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
             after=_in_call_context(tracking.after),
             write_stale=_optional_in_call_context(tracking.write_stale),
         )
+    undoing = partial(UncommittedWrites.undoing, is_by_values=not (tool.undo_names_effect or tool.is_restorable))
     return replace(
         tool,
         forward=_in_call_context(tool.forward),
-        undo=_in_call_context(_as_running_undo(tool.undo), UncommittedWrites.undoing) if tool.undo else None,
+        undo=_in_call_context(_as_running_undo(tool.undo), undoing) if tool.undo else None,
         undoable=_optional_in_call_context(tool.undoable),
         probe=_optional_in_call_context(tool.probe),
         preview=_optional_in_call_context(tool.preview),

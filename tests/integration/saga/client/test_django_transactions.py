@@ -37,6 +37,7 @@ def database(tmp_path_factory: pytest.TempPathFactory) -> None:
     django.setup()
     with cursor() as sql:
         sql.execute("CREATE TABLE orders (id TEXT)")
+        sql.execute("CREATE TABLE stock AS SELECT 5 AS lamps")
 
 
 class Order:
@@ -104,6 +105,43 @@ def test_an_undo_lasts_whichever_transaction_is_rolled_back(
         report = check_out(sagas, order, around_payment)
 
     assert (ending(sagas, report), order.exists) == ("compensated", False)
+
+
+def test_a_write_that_was_rolled_back_is_not_reversed_again(sagas: Countermand) -> None:
+    def add(amount: int) -> None:
+        with atomic(), cursor() as sql:
+            sql.execute("UPDATE stock SET lamps = lamps + %s", [amount])
+
+    @compensable(undo=lambda _: add(1))
+    def take_lamp() -> None:
+        add(-1)
+
+    with suppress(SagaRolledBack), sagas.transaction() as saga, atomic():
+        take_lamp()
+        raise LookupError
+
+    with cursor() as sql:
+        assert sql.execute("SELECT lamps FROM stock").fetchall() == [(5,)]
+    assert ending(sagas, saga.report) == "needs_attention"
+
+
+def test_an_undo_that_changes_no_row_still_runs_after_such_a_rollback(sagas: Countermand) -> None:
+    order, payments = Order(), []
+
+    def refund(_call: Call) -> None:
+        payments.clear()
+        with cursor() as sql:
+            sql.execute("DELETE FROM orders WHERE id = %s", [order._id])
+
+    @compensable(undo=refund)
+    def charge() -> None:
+        payments.append(order.insert())
+
+    with suppress(SagaRolledBack, LookupError), sagas.transaction() as saga, atomic():
+        charge()
+        raise LookupError
+
+    assert (ending(sagas, saga.report), payments, order.exists) == ("compensated", [], False)
 
 
 def test_an_async_undo_waits_for_the_end_of_the_request(sagas: Countermand) -> None:

@@ -74,9 +74,9 @@ class Shop:
             self._cancel(self.session)
 
     def _cancel(self, session: Any) -> None:
-        self.undos += 1
         for order in session.scalars(select(Order)).all():
             session.delete(order)
+        self.undos += 1
 
 
 @pytest.fixture
@@ -119,7 +119,55 @@ def test_an_undo_lasts_however_the_request_ends(
     assert (asyncio.run(ending(sagas, report)), shop.orders) == ("compensated", [])
     # Only an undo in the call's own transaction, or after its commit, counts at once.
     counts_at_once = (undo == "cancel_in_own_session") == (write == "commit")
-    assert (report.state, shop.undos) == (("compensated", 1) if counts_at_once else ("compensating", 2))
+    assert report.state == ("compensated" if counts_at_once else "compensating")
+    assert shop.undos == (2 if (write, undo) == ("commit", "cancel_in_threads_session") else 1)
+
+
+def test_an_undo_that_swallows_its_errors_waits_too(sagas: Countermand, shop: Shop) -> None:
+    def cancel(call: Call) -> None:
+        with suppress(Exception):
+            shop.cancel_in_own_session(call)
+
+    place = compensable(undo=cancel, undo_by="id")(shop.flush)
+
+    with shop.request("commit"):
+        report = check_out(sagas, place)
+
+    assert (asyncio.run(ending(sagas, report)), shop.orders) == ("compensated", [])
+
+
+@pytest.mark.parametrize("around_call", ["nothing", "begin_nested"])
+@pytest.mark.parametrize(("end", "state"), [("commit", "compensated"), ("rollback", "needs_attention")])
+def test_a_write_that_was_rolled_back_is_not_reversed_again(
+    sagas: Countermand, shop: Shop, around_call: str, end: str, state: str
+) -> None:
+    def put_back(_call: Call) -> None:
+        with shop.engine.begin() as connection:
+            connection.execute(text("update stock set lamps = lamps + 1"))
+
+    @compensable(undo=put_back)
+    def take_lamp() -> None:
+        shop.session.execute(text("update stock set lamps = lamps - 1"))
+
+    with shop.engine.begin() as connection:
+        connection.execute(text("create table stock as select 5 as lamps"))
+    with shop.request(end), suppress(SagaRolledBack), sagas.transaction() as saga:
+        with getattr(shop.session, around_call, nullcontext)():
+            take_lamp()
+        pay_for_lamp()
+
+    assert asyncio.run(ending(sagas, saga.report)) == state
+    with shop.engine.begin() as connection:
+        assert connection.scalar(text("select lamps from stock")) == 5
+
+
+def test_an_undo_that_changes_no_row_still_runs_after_such_a_rollback(sagas: Countermand, shop: Shop) -> None:
+    place = compensable(undo=shop.cancel_in_own_session)(shop.flush)
+
+    with shop.request("rollback"):
+        report = check_out(sagas, place)
+
+    assert (asyncio.run(ending(sagas, report)), shop.undos, shop.orders) == ("compensated", 1, [])
 
 
 def test_an_undo_is_not_lost_with_a_later_savepoint(sagas: Countermand, shop: Shop) -> None:

@@ -1,0 +1,1 @@
+"""The application's own database transactions, which may hide or take back what a tool has written."""
