@@ -161,7 +161,13 @@ class CustomerReply(FrozenModel):
 
 
 class CustomerTexts(TypedDict, total=False):
-    """For ``wrap(notice=...)``: a function for each kind of text that a customer reads."""
+    """For ``wrap(notice=...)``: a function for each kind of text that a customer reads.
+
+    Attributes:
+        notice: Writes what was undone, and what remains.
+        approval: Writes the question of a text approval.
+        reply: Writes a reply of a served chat that is cut, or not final.
+    """
 
     notice: Callable[[CustomerNotice], str]
     approval: Callable[[CustomerApproval], str]

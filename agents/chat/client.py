@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Self
 
 from pydantic import ValidationError
@@ -60,6 +61,7 @@ from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
+from countermand.saga.client.admission import AdmissionController
 from countermand.saga.history.load import read_report
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.runs import describe_workflow, why_gone
@@ -198,7 +200,7 @@ async def wait_for_turn(client: Client, session: str, turn: int) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class ChatClient:
-    """A client's view of one session."""
+    """A client's view of one session. Its copies for other sessions share the queue ``admission``."""
 
     client: Client
     task_queue: str
@@ -208,6 +210,7 @@ class ChatClient:
     options: SagaOptions = field(default_factory=SagaOptions)
     tenant: str = "default"
     feed: SessionFeed | None = None
+    admission: AdmissionController = field(default_factory=partial(AdmissionController, timedelta(minutes=10)))
 
     def __post_init__(self) -> None:
         if self.session in RESERVED:
@@ -225,6 +228,7 @@ class ChatClient:
             MessageNotEditable: It is an edit that the session refuses.
             SagaRolledBack: It is a repeat, and its saga was undone after its answer.
             AuditError: The database is unavailable, so the message was not sent.
+            Overloaded: Temporal or the workers are so far behind that the message was not sent.
         """
         ref = MessageRef(
             id=f"message/{uuid.uuid4().hex}",
@@ -234,12 +238,13 @@ class ChatClient:
             edit=message.edit,
             former_id=digest([message.by, idempotency_key])[-32:] if idempotency_key else "",
         )
-        await conversations_of(self.client).write_message(ref.id, ref.sender, message)
-
         session = self.client.get_workflow_handle(self.session)
+        permit = await self.admission.enter(is_new=True)
         try:
-            while (ticket := await if_found(session.execute_update(ChatSession.say, ref))) is None:
-                await self._open_session(message.by)
+            with permit.sending():
+                await conversations_of(self.client).write_message(ref.id, ref.sender, message)
+                while (ticket := await if_found(session.execute_update(ChatSession.say, ref))) is None:
+                    await self._open_session(message.by)
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
             raise self._error_for(error.cause, idempotency_key or message.turn_id) from error
         stored = await self._read_turn(ticket.turn) if ticket.is_repeat else None

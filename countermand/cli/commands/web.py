@@ -5,6 +5,7 @@ import logging
 import os
 import re
 from contextlib import AsyncExitStack, closing
+from datetime import timedelta
 from typing import Annotated
 from urllib.parse import quote, urlsplit
 
@@ -24,6 +25,7 @@ from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.client import options_of
 from countermand.runtime.databases import log_location
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
+from countermand.saga.client.admission import AdmissionController
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser, UserRole
 from countermand.servers.web import PORT
@@ -92,6 +94,7 @@ async def web(
             graph=served,
             options=options_of(settings),
             feed=feed,
+            admission=AdmissionController(timedelta(seconds=settings.admission_seconds)),
         )
         site = SiteContext(
             template=template,

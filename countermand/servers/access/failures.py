@@ -6,7 +6,14 @@ from starlette.responses import JSONResponse, Response
 from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.model.errors import AuditError, CountermandError, IdempotencyError, TemporalUnreachable, unwrapped
+from countermand.saga.model.errors import (
+    AuditError,
+    CountermandError,
+    IdempotencyError,
+    Overloaded,
+    TemporalUnreachable,
+    unwrapped,
+)
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.servers.access.users import NotSignedIn, RequestDenied, TooManyRequests
 
@@ -25,7 +32,7 @@ def describe(error: Exception) -> tuple[int, str]:
         case AuditError() | DBAPIError():
             # The error's own text names the database, and quotes its driver.
             return 503, "the records can't be used: an operator finds the reason with 'countermand audit verify'"
-        case TemporalUnreachable():
+        case TemporalUnreachable() | Overloaded():
             return 503, as_one_line(cause)
         case RPCError():
             # A workflow that is not found has usually ended, so a retry would not help.

@@ -1,28 +1,34 @@
 """Turns without a saga, and conversations without a workflow."""
 
+import asyncio
 import json
 import sqlite3
+import uuid
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from pathlib import Path
 from typing import Any, override
 
+import httpx2
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 
-from countermand import CountermandError
+from countermand import CountermandError, Principal
 from countermand.agents.chat.client import ChatClient, SessionClosed
 from countermand.agents.chat.session_state import SendMessageRequest, SessionInput
-from countermand.agents.chat.store import conversations_of
+from countermand.agents.chat.store import conversations_of, messages_of
 from countermand.agents.chat.workflows.chat_session import ChatSession, reopen_session, start_session
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
 from countermand.cache.values import PutFactRequest, SessionFact
 from countermand.runtime.erasure import ErasureRefused, forget
+from countermand.runtime.worker import run_workers
 from countermand.saga.audit.log import SALTS_FILE, SaltStore
+from countermand.saga.client.admission import AdmissionController
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.stuck import why_stuck
@@ -35,7 +41,7 @@ from tests.support.audit.audited_sagas import entries_of
 from tests.support.deleted_histories import delete_history
 from tests.support.servers.callers import bearer
 from tests.support.servers.redis_servers import PATIENT, RedisServer
-from tests.support.servers.web_servers import Served
+from tests.support.servers.web_servers import HEADERS, Served, serve
 from tests.support.servers.web_shop import Shop
 
 
@@ -256,3 +262,20 @@ async def test_a_stalled_worker_stores_nothing_in_an_erased_conversation_whose_n
 
     again = await idle.result(await idle.say(SendMessageRequest(text="hello", by="ada")))
     assert (again.turn, again.ending) == (1, "no_effect")
+
+
+async def test_messages_wait_in_the_server_while_no_worker_takes_them_and_are_then_turned_away(served: Served) -> None:
+    admission = AdmissionController(patience=timedelta(seconds=1))
+    template = replace(served.site.template, task_queue=f"behind-{uuid.uuid4().hex}", admission=admission)
+
+    async with serve(replace(served.site, template=template)) as url, httpx2.AsyncClient(timeout=60) as http:
+        messages = [{"session": f"crowd-{number}", "text": "hello"} for number in range(30)]
+        sent = [asyncio.create_task(http.post(f"{url}/api/say", json=each, headers=HEADERS)) for each in messages]
+        turned_away = [await answer for answer in islice(asyncio.as_completed(sent), 20)]
+        async with run_workers(served.client, task_queue=template.task_queue):
+            statuses = [answer.status_code for answer in await asyncio.gather(*sent)]
+
+    with closing(SqlCheckpointer(served.site.state_folder / "checkpoints.db", None)) as threads:
+        stored = messages_of(Principal(user="owner"), threads)
+    assert all("was not admitted" in answer.text for answer in turned_away)
+    assert (set(statuses), len(stored)) == ({200, 503}, statuses.count(200))
