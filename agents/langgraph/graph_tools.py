@@ -20,6 +20,7 @@ from langgraph.pregel import Pregel
 from countermand.agents.langgraph.internals import AnyGraph, middleware_of
 from countermand.agents.langgraph.tool_arguments import parameters_of
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind
 from countermand.tools import name_index
@@ -30,6 +31,11 @@ from countermand.tools.registry import ToolRegistry
 HANDOFF_DESTINATION = "__handoff_destination"
 """The entry of a tool's metadata by which ``langgraph-swarm`` and ``langgraph-supervisor`` mark their handoffs."""
 
+UNDECLARED_TOOL = ToolDescriptor(
+    options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
+).as_tool()
+"""Stands in for a tool that is not declared: a read without any trusted field."""
+
 
 def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, str, object]]:
     """The graph, name and runnable of each node, also in the subgraphs that LangGraph has found in the nodes."""
@@ -38,11 +44,6 @@ def _nodes_in(graph: AnyGraph) -> Iterator[tuple[AnyGraph, str, object]]:
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
                 yield from _nodes_in(cast("AnyGraph", subgraph))
-
-
-def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
-    """The ``ToolNode``s of a graph and its subgraphs."""
-    return (runnable for _, _, runnable in _nodes_in(graph) if isinstance(runnable, ToolNode))
 
 
 def check_reviews(graph: AnyGraph) -> None:
@@ -66,7 +67,8 @@ def check_reviews(graph: AnyGraph) -> None:
 
 def all_tools_in(graph: AnyGraph) -> list[BaseTool]:
     """The tools in the tool nodes of a graph and its subgraphs, declared or not."""
-    return [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
+    tool_nodes = [runnable for _, _, runnable in _nodes_in(graph) if isinstance(runnable, ToolNode)]
+    return [tool for node in tool_nodes for tool in node.tools_by_name.values()]
 
 
 def unwrapped(runnable: object) -> object:
@@ -168,20 +170,24 @@ class GraphTools:
         """Whether a name is that of a tool here. A model also "calls" structured responses and its client's tools."""
         return name in self._own or name_index.is_declared(name)
 
+    def _shown(self, name: str, *, in_subgraph: bool) -> BaseTool | None:
+        """The tool that a name is known to stand for."""
+        return None if in_subgraph else self._own.get(name)
+
     def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether the tool with a name is declared, or is one of Countermand's own."""
-        if name in self._own and not in_subgraph:
-            return DECLARED in (self._own[name].metadata or {})
+        if tool := self._shown(name, in_subgraph=in_subgraph):
+            return DECLARED in (tool.metadata or {})
         return name_index.is_declared(name)
 
     def declarations(self, name: str, *, in_subgraph: bool) -> list[ToolSpec]:
         """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
-        if name in self._own and not in_subgraph:
-            tool = self._own[name]
-            if isinstance(tool, CompositeTool):
-                return [tool.placeholder]
-            return [tool.definition.tool] if isinstance(tool, SagaTool) else []
-        return name_index.variants(name_index.current_name(name))
+        tool = self._shown(name, in_subgraph=in_subgraph)
+        if tool is None:
+            return name_index.variants(name_index.current_name(name))
+        if isinstance(tool, CompositeTool):
+            return [tool.placeholder]
+        return [tool.definition.tool] if isinstance(tool, SagaTool) else []
 
     def is_optional(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether every tool that a name may mean is declared ``optional``."""
@@ -189,7 +195,7 @@ class GraphTools:
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
-        if name in self._own and not in_subgraph:
+        if self._shown(name, in_subgraph=in_subgraph):
             return any(tool.effect is not EffectKind.READ for tool in self.declarations(name, in_subgraph=False))
         # A checkpoint may have a call from before its tool was renamed.
         return name_index.may_have_effect(name_index.current_name(name))

@@ -31,7 +31,7 @@ from langgraph import errors, func
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, PendingWrite
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -104,9 +104,19 @@ def new_interrupt(value: object, interrupt_id: str, schema: type[BaseModel]) -> 
     return Interrupt(value, interrupt_id)
 
 
+def writes_of(saved: CheckpointTuple) -> Sequence[PendingWrite]:
+    """A checkpoint's pending writes."""
+    return saved.pending_writes or []
+
+
+def written_to(channel: str, writes: Sequence[PendingWrite]) -> list[Any]:
+    """The values that some pending writes have for a channel."""
+    return [value for _, name, value in writes if name == channel]
+
+
 def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
     """The interrupts of a checkpoint's tasks, except those of the tasks that have finished since."""
-    finished = {task for task, channel, _ in saved.pending_writes or [] if channel not in _NO_OUTPUT}
+    finished = {task for task, channel, _ in writes_of(saved) if channel not in _NO_OUTPUT}
     # By id, because the interrupt of a ``@task`` is also listed for the task that has called it.
     pending: dict[str, Interrupt] = {}
     for task, listed in interrupts_by_task(saved).items():
@@ -118,7 +128,7 @@ def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
 def interrupts_by_task(saved: CheckpointTuple) -> dict[str, tuple[Interrupt, ...]]:
     """The interrupts that a checkpoint lists for each task, also for the tasks that have finished since."""
     listed: dict[str, tuple[Interrupt, ...]] = {}
-    for task, channel, value in saved.pending_writes or []:
+    for task, channel, value in writes_of(saved):
         if channel == _INTERRUPT:
             listed[task] = tuple(value) if isinstance(value, Sequence) else (value,)
     return listed
@@ -150,8 +160,7 @@ def without_partial_output(writes: Sequence[tuple[str, object]]) -> Sequence[tup
 def has_unaddressed_resume(saved: CheckpointTuple) -> bool:
     """Whether a checkpoint holds a resume value without an interrupt id. Any task may consume it again."""
     return any(
-        task == NO_TASK and channel == _RESUME and value is not None
-        for task, channel, value in saved.pending_writes or []
+        task == NO_TASK and channel == _RESUME and value is not None for task, channel, value in writes_of(saved)
     )
 
 
@@ -162,7 +171,7 @@ def missing_nodes(graph: AnyGraph, saved: CheckpointTuple) -> list[str]:
 
 def errors_after(saved: CheckpointTuple) -> list[object]:
     """What the tasks after a checkpoint have raised. Checkpointers store an error as its ``repr``."""
-    return [value for _, channel, value in saved.pending_writes or [] if channel == _ERROR]
+    return written_to(_ERROR, writes_of(saved))
 
 
 def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
@@ -193,7 +202,7 @@ def answers_invalid_calls(node: ToolNode) -> bool:
 
 def awaited_nodes(saved: CheckpointTuple) -> set[str]:
     """The nodes that a checkpoint has yet to run: those that a ``Send`` or an edge has triggered."""
-    written = [(channel, value) for _, channel, value in saved.pending_writes or []]
+    written = [(channel, value) for _, channel, value in writes_of(saved)]
     awaited: set[str] = set()
     for channel, value in (*saved.checkpoint["channel_values"].items(), *written):
         if channel == _SENDS:
@@ -481,7 +490,7 @@ def namespace_of(task_id: str, number: int) -> str:
 
 def is_breakpoint(error: errors.GraphInterrupt) -> bool:
     """Whether an interrupt has no value, like that of ``interrupt_before`` or ``interrupt_after``."""
-    return not (error.args and error.args[0])
+    return not error.args[0]
 
 
 def was_caught(pause: errors.GraphInterrupt) -> bool:

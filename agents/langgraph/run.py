@@ -19,7 +19,7 @@ from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, cast, override
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
@@ -43,7 +43,7 @@ from countermand.agents.langgraph.threads.taint_store import TaintStore
 from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
-from countermand.agents.langgraph.tracking.tasks import TaskTracker, is_failure
+from countermand.agents.langgraph.tracking.tasks import TaskTracker, failure_in, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
 from countermand.agents.langgraph.transaction.rollback_notices import with_earlier_notice
 from countermand.agents.langgraph.transaction.run_recorder import never_failing
@@ -59,8 +59,16 @@ _JOIN_BACKOFF = Backoff(0.05, 1)
 """Seconds between two attempts to join a thread on which another run is in progress."""
 
 
+def new_run(outer: CallScope, options: TransactionOptions, start: RunArguments, *, owns: bool) -> WrappedGraphRun:
+    """Create the run of an outermost graph. It ``owns`` its transaction unless a block is around it."""
+    thread = GraphThread.of(start.graph, start.config)
+    if thread is None or (owns and outer.transaction.served):
+        return WrappedGraphRun(outer, options, start, thread, owns=owns)
+    return ThreadRun(outer, options, start, thread, owns=owns)
+
+
 class WrappedGraphRun:
-    """One ``invoke`` or ``stream`` of an outermost wrapped graph.
+    """One ``invoke`` or ``stream`` of an outermost wrapped graph. ``ThreadRun`` adds the sagas of its thread.
 
     Attributes:
         owns: Whether the transaction ends with this run, and not with a block around it.
@@ -69,7 +77,15 @@ class WrappedGraphRun:
         repeated: If the run repeats a request, the result of the first delivery. The graph is then not run.
     """
 
-    def __init__(self, outer: CallScope, options: TransactionOptions, start: RunArguments, *, owns: bool) -> None:
+    def __init__(
+        self,
+        outer: CallScope,
+        options: TransactionOptions,
+        start: RunArguments,
+        thread: GraphThread | None,
+        *,
+        owns: bool,
+    ) -> None:
         transaction = outer.transaction
         self.transaction = transaction
         self.owns = owns
@@ -77,17 +93,15 @@ class WrappedGraphRun:
         self.undeclared_pause: CountermandError | None = None
         self._options = options
         self._start = start
-        # Whether this run resumes one that was paused, and whether it has paused itself.
-        self._resumes_pause = False
         self._has_paused = False
         self._sync_lock = asyncio.Lock()
 
         served = transaction.served if owns else None
-        self._thread = GraphThread.of(start.graph, start.config)
+        self._thread = thread
         # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
         own_thread = None if served else self._thread
         if not served:
-            transaction.threads.run_begins_on(own_thread.id if own_thread else _named_thread(start))
+            transaction.threads.run_begins_on(thread.id if thread else _named_thread(start))
         transaction.graph_tools.use(start.graph)
 
         self._deduplicator = RequestDeduplicator(transaction, own_thread, start, undoes=options.on_fork == "undo")
@@ -96,7 +110,7 @@ class WrappedGraphRun:
 
         # Calls are found by their run's name, so all runs of a turn share one. ``SagaResolver`` renames a resumed run.
         name = served.name if served else uuid.uuid4().hex[:8]
-        self._root = TrackedGraphRun((), name, resumable=bool(served or own_thread))
+        self._root = TrackedGraphRun((), name, resumable=bool(served or thread))
         self._root.is_entrypoint = start.graph.output_channels == END
         self._taint_store = TaintStore(self._thread, transaction, self._root) if self._thread else None
         transaction.reads.save_with(self._taint_store.save if self._taint_store else None)
@@ -105,10 +119,6 @@ class WrappedGraphRun:
         self.scope = self.tracker.countermand_scope
         if served:
             self.tracker.completion.continues = served.continues
-        self._resolver: SagaResolver | None = None
-        if own_thread and self._taint_store:
-            self._resolver = SagaResolver(own_thread, start, self.tracker, self._deduplicator, self._taint_store)
-
         self._handlers: list[BaseCallbackHandler] = [ModelCallTracker(self.scope, self.tracker.model_responded)]
         self._recorder = transaction.recorder if owns else None
         if self._recorder is not None:
@@ -119,14 +129,17 @@ class WrappedGraphRun:
     @property
     def input(self) -> object:
         """The input to run the graph with."""
-        return self._resolver.input if self._resolver else self._start.input
+        return self._start.input
 
     @property
     def config(self) -> RunnableConfig:
         """The config to run the graph with."""
-        config = self._resolver.config if self._resolver else self._start.config
+        return self._watched(self._start.config)
+
+    def _watched(self, config: RunnableConfig) -> RunnableConfig:
+        """Add the callbacks that follow the run, and the checkpointer that guards its writes."""
         watched = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [*self._handlers, self.tracker]})
-        settings = {**(config.get("configurable") or {})}
+        settings = {**config.get("configurable", {})}
         if self._thread:
             # A run that has a saga by now may have waited for another run, which has changed the thread.
             loaded = None if self.transaction.saga_client.started else self._thread.loaded
@@ -136,12 +149,12 @@ class WrappedGraphRun:
     @property
     def must_begin(self) -> bool:
         """Whether ``begin`` has to run before the graph, since the run may continue or repeat an earlier one."""
-        return self._resolver is not None or self._deduplicator.key is not None or self.tracker.completion.continues
+        return self._deduplicator.key is not None or self.tracker.completion.continues
 
     @property
     def earlier_notice(self) -> str:
         """What the run's reply has to say about the rollbacks of earlier requests, since no reply has told of them."""
-        return "\n\n".join(self._resolver.new_notices) if self._resolver else ""
+        return ""
 
     @property
     def may_end_with_notice(self) -> bool:
@@ -154,8 +167,7 @@ class WrappedGraphRun:
     @property
     def open_interrupts(self) -> tuple[Interrupt, ...]:
         """The interrupts that still take an answer after the saga's end."""
-        updater = self._resolver.updater if self._resolver else None
-        return self._root.interrupts if updater and updater.keeps_pause else ()
+        return ()
 
     @property
     def must_save(self) -> bool:
@@ -187,47 +199,15 @@ class WrappedGraphRun:
             await self._find_saga(caller)
 
     async def _find_saga(self, caller: WaitingCaller) -> None:
-        transaction = self.transaction
-        resolver = self._resolver
-        if transaction.served and self.tracker.completion.continues:
-            await self._continue_served(transaction.served, caller)
+        served = self.transaction.served
+        if served and self.tracker.completion.continues:
+            await self._continue_served(served, caller)
+        await self._look_up_key(None, caller)
 
-        origin = await resolver.read_origin(caller) if resolver else None
-        if self._recorder and origin:
-            self._recorder.recorded.starts_conversation = origin.is_named
+    async def _look_up_key(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
         # A block has looked up its key when it was entered.
         if self.owns:
             self.repeated = await self._deduplicator.first_result(origin, caller)
-        if resolver is None:
-            return
-
-        if not self._is_repeat:
-            await self._join_when_free(resolver, origin, caller)
-        elif origin is not None:
-            # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
-            # checkpoints must still name the thread's sagas.
-            resolver.attach_saga_ref(origin.saga_ref)
-
-    async def _join_when_free(
-        self, resolver: SagaResolver, origin: StartingCheckpoint | None, caller: WaitingCaller
-    ) -> None:
-        """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
-        transaction = self.transaction
-        for retries, pause in enumerate(_JOIN_BACKOFF.seconds()):
-            try:
-                await resolver.join(origin, caller)
-                break
-            except RunInProgress:
-                if not retries:
-                    caller.send({"countermand": "waiting", "thread": resolver.thread.id})
-            # A dead run's saga has to be taken over before its lease ends.
-            await asyncio.sleep(min(pause, transaction.saga_client.start.lease.total_seconds() / 10))
-            origin = await resolver.read_origin(caller)
-
-        if transaction.request.original_outcome:
-            self.repeated = await self._deduplicator.result_of(transaction.request.original_outcome, caller)
-        else:
-            await self._take_over(caller)
 
     async def _continue_served(self, served: ServedRunState, caller: WaitingCaller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
@@ -243,20 +223,6 @@ class WrappedGraphRun:
             raise
         await self._taint_store.load_ids(caller)
         transaction.check_open()
-
-    async def _take_over(self, caller: WaitingCaller) -> None:
-        """Take responsibility for the calls that the table has from an earlier run."""
-        transaction = self.transaction
-        run_state = transaction.run_state
-        if self.owns and transaction.saga_client.started:
-            self.scope.follow_saga()
-        if self._root.name in run_state.graphs.paused:
-            run_state.graphs.paused.remove(self._root.name)
-            self._resumes_pause = True
-        elif transaction.needs_saga:
-            # The table has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
-            # those calls again.
-            await self._sync_state(caller)
 
     async def _sync_state(self, caller: WaitingCaller) -> None:
         """Store the run's state in the saga, which has not begun if all results so far come from an earlier one."""
@@ -279,20 +245,16 @@ class WrappedGraphRun:
         """Store what a later run has to know: what this one has read, and that the saga waits to be resumed."""
         if self._taint_store:
             await self._taint_store.save(caller)
-        if not self._must_pause:
-            return
+        if self._must_pause:
+            await self._pause_in_stream(caller)
+
+    async def _pause_in_stream(self, caller: WaitingCaller) -> None:
         await self._record_pause(caller)
         # A block pauses its saga itself, when it ends.
         if self.owns:
             await self._mark_end(None, caller)
             await self.transaction.save(pause=True)
             await self._save_recording(None, caller)
-        # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
-        # count: it is raised again at once, while the answered tasks are still at work.
-        unanswered = self._resolver.claim.left_unanswered if self._resolver else set[str]()
-        is_new_pause = not unanswered or self.tracker.interrupt_ids - unanswered
-        if is_new_pause and self._start.is_streamed:
-            await self._release_claim(None, caller)
 
     async def end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
         """Record how the graph ended, and finish the transaction if the run owns it.
@@ -304,25 +266,6 @@ class WrappedGraphRun:
         Returns:
             None if a block around the run finishes the transaction, or if ``save`` has paused the saga already.
         """
-        try:
-            return await self._end(error, caller)
-        finally:
-            await self._release_claim(error, caller)
-
-    async def _release_claim(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        """Unblock the other runs that are waiting to resume the same checkpoint."""
-        if self._resolver is None:
-            return
-        # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
-        was_used = self.tracker.has_begun and not is_pause(error)
-        has_failed = (
-            bool(error or self.transaction.state.failure) or self.transaction.run_state.requested_outcome.is_rollback
-        )
-        await self._resolver.claim.release(
-            caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
-        )
-
-    async def _end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
         transaction = self.transaction
         if self._has_paused and isinstance(error, GeneratorExit):
             # The reader has left at the interrupt's chunk. By now another run may have resumed the saga.
@@ -339,15 +282,7 @@ class WrappedGraphRun:
             # A parallel task may have failed since ``save``, so evaluate the run's outcome again.
             transaction.run_state.graphs.paused.remove(self._root.name)
 
-        if self._was_rejected(error):
-            if self._resolver:
-                await self._resolver.restore_interrupts(caller)
-            await self._record_pause(caller)
-            # For the saga, nothing has failed. The caller still gets the error.
-            error = None
-        else:
-            await self._record_outcome(error, caller)
-
+        error = await self._record_outcome(error, caller)
         await self._mark_end(error, caller)
         if not self.owns:
             return None
@@ -369,18 +304,8 @@ class WrappedGraphRun:
         served.abandon()
         await self.transaction.save()
 
-    def _was_rejected(self, error: BaseException | None) -> bool:
-        """Whether LangGraph rejected the input that should resume the run, such as a resume value without an id.
-
-        No task has run then, so the run still waits for an answer, and its saga stays open.
-        """
-        if not self._resumes_pause or self.tracker.has_begun:
-            return False
-        is_own_failure = self.transaction.state.failure is not None or self.transaction.saga_client.ended is not None
-        return isinstance(error, Exception) and is_failure(error) and not is_own_failure
-
-    async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        """Record whether the graph paused, failed or returned."""
+    async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> BaseException | None:
+        """Record whether the graph paused, failed or returned. Returns the error if it concerns the saga."""
         root = self._root
         has_stopped_at_interrupt = error is None and root.stopped
         # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
@@ -399,6 +324,7 @@ class WrappedGraphRun:
                 self.tracker.completion.graph_ended(root, failed=True)
         elif error is None and not pauses:
             await self._reach_end(caller)
+        return error
 
     async def _pause_commits(self, caller: WaitingCaller) -> bool:
         """Whether the run's pause ends a turn. A pause that lacks its declaration fails the transaction."""
@@ -418,8 +344,6 @@ class WrappedGraphRun:
         pauses = self.tracker.pauses
         for task in pauses.tasks:
             self.transaction.run_state.unfinished.stop_waiting_for(task.position)
-        if self._resolver and self._resolver.updater:
-            self._resolver.updater.turn_end = TurnEnd(pauses.positions, self.tracker.last_call_ids())
         await self._reach_end(caller)
 
     async def _pause_or_fail(self, caller: WaitingCaller) -> None:
@@ -468,8 +392,7 @@ class WrappedGraphRun:
         output = self.tracker.output
         check = self._options.check
         try:
-            if self._resolver and self._resolver.limit_check:
-                await self._resolver.limit_check.before_commit(caller)
+            await self._check_limits(caller)
             if check and needs_check(transaction, is_own=self.owns):
                 await check_result(check, output, transaction, caller)
             if self.owns:
@@ -479,17 +402,14 @@ class WrappedGraphRun:
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 
+    async def _check_limits(self, caller: WaitingCaller) -> None:
+        """Abort the run if it has spent too much together with overlapping ones. Only a ``ThreadRun`` has any."""
+
     async def _mark_end(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        """Tell the runs that overlap with this one that it has ended, if its effects may stay."""
-        if self._resolver is None:
-            return
-        is_undone = is_failure(error) and self.transaction.options.rollback != "on_request"
-        effects_may_stay = self.transaction.saga_client.started and not is_undone
-        # The block around a run may still begin its saga, and may handle the error.
-        await self._resolver.markers.run_ends(caller, writes_marker=effects_may_stay or not self.owns)
+        """Tell the runs that overlap with this one that it has ended."""
 
     async def _finish(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished:
-        finished = await finish(self.transaction, error if is_failure(error) else None, caller)
+        finished = await finish(self.transaction, failure_in(error), caller)
         await self._save_recording(error, caller)
         if finished.report is None:
             return finished
@@ -524,6 +444,162 @@ class WrappedGraphRun:
                 await transaction.engine.client()
                 store = cast("BaseCheckpointSaver[Any]", transaction.engine.checkpoints)
                 await recorder.save(store, transaction.engine.task_queue, conversation)
+
+
+class ThreadRun(WrappedGraphRun):
+    """A run that joins its thread before it starts, and that other runs of the thread may overlap with.
+
+    A run without a checkpointer has no earlier sagas, and those of a served run are its session's concern.
+    """
+
+    def __init__(
+        self, outer: CallScope, options: TransactionOptions, start: RunArguments, thread: GraphThread, *, owns: bool
+    ) -> None:
+        super().__init__(outer, options, start, thread, owns=owns)
+        taint_store = cast("TaintStore", self._taint_store)
+        self._resolver = SagaResolver(thread, start, self.tracker, self._deduplicator, taint_store)
+        self._resumes_pause = False
+
+    @property
+    @override
+    def input(self) -> object:
+        return self._resolver.input
+
+    @property
+    @override
+    def config(self) -> RunnableConfig:
+        return self._watched(self._resolver.config)
+
+    @property
+    @override
+    def must_begin(self) -> bool:
+        return True
+
+    @property
+    @override
+    def earlier_notice(self) -> str:
+        return "\n\n".join(self._resolver.new_notices)
+
+    @property
+    @override
+    def open_interrupts(self) -> tuple[Interrupt, ...]:
+        updater = self._resolver.updater
+        return self._root.interrupts if updater and updater.keeps_pause else ()
+
+    # The beginning.
+
+    @override
+    async def _find_saga(self, caller: WaitingCaller) -> None:
+        origin = await self._resolver.read_origin(caller)
+        if self._recorder and origin:
+            self._recorder.recorded.starts_conversation = origin.is_named
+        await self._look_up_key(origin, caller)
+        if not self._is_repeat:
+            await self._join_when_free(origin, caller)
+        elif origin is not None:
+            # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
+            # checkpoints must still name the thread's sagas.
+            self._resolver.attach_saga_ref(origin.saga_ref)
+
+    async def _join_when_free(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
+        """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
+        transaction = self.transaction
+        resolver = self._resolver
+        for retries, pause in enumerate(_JOIN_BACKOFF.seconds()):
+            try:
+                await resolver.join(origin, caller)
+                break
+            except RunInProgress:
+                if not retries:
+                    caller.send({"countermand": "waiting", "thread": resolver.thread.id})
+            # A dead run's saga has to be taken over before its lease ends.
+            await asyncio.sleep(min(pause, transaction.saga_client.start.lease.total_seconds() / 10))
+            origin = await resolver.read_origin(caller)
+
+        if transaction.request.original_outcome:
+            self.repeated = await self._deduplicator.result_of(transaction.request.original_outcome, caller)
+        else:
+            await self._take_over(caller)
+
+    async def _take_over(self, caller: WaitingCaller) -> None:
+        """Take responsibility for the calls that the table has from an earlier run."""
+        transaction = self.transaction
+        run_state = transaction.run_state
+        if self.owns and transaction.saga_client.started:
+            self.scope.follow_saga()
+        if self._root.name in run_state.graphs.paused:
+            run_state.graphs.paused.remove(self._root.name)
+            self._resumes_pause = True
+        elif transaction.needs_saga:
+            # The table has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
+            # those calls again.
+            await self._sync_state(caller)
+
+    # The end.
+
+    @override
+    async def _pause_in_stream(self, caller: WaitingCaller) -> None:
+        await super()._pause_in_stream(caller)
+        # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
+        # count: it is raised again at once, while the answered tasks are still at work.
+        unanswered = self._resolver.claim.left_unanswered
+        is_new_pause = not unanswered or self.tracker.interrupt_ids - unanswered
+        if is_new_pause and self._start.is_streamed:
+            await self._release_claim(None, caller)
+
+    @override
+    async def end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
+        try:
+            return await super().end(error, caller)
+        finally:
+            await self._release_claim(error, caller)
+
+    async def _release_claim(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        """Unblock the other runs that are waiting to resume the same checkpoint."""
+        transaction = self.transaction
+        # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
+        was_used = self.tracker.has_begun and not is_pause(error)
+        has_failed = bool(error or transaction.state.failure) or transaction.run_state.requested_outcome.is_rollback
+        await self._resolver.claim.release(
+            caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
+        )
+
+    @override
+    async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> BaseException | None:
+        if self._was_rejected(error):
+            await self._resolver.restore_interrupts(caller)
+            await self._record_pause(caller)
+            # For the saga, nothing has failed. The caller still gets the error.
+            return None
+        return await super()._record_outcome(error, caller)
+
+    def _was_rejected(self, error: BaseException | None) -> bool:
+        """Whether LangGraph rejected the input that should resume the run, such as a resume value without an id.
+
+        No task has run then, so the run still waits for an answer, and its saga stays open.
+        """
+        if not self._resumes_pause or self.tracker.has_begun:
+            return False
+        is_own_failure = self.transaction.state.failure is not None or self.transaction.saga_client.ended is not None
+        return isinstance(error, Exception) and is_failure(error) and not is_own_failure
+
+    @override
+    async def _end_turn(self, caller: WaitingCaller) -> None:
+        if updater := self._resolver.updater:
+            updater.turn_end = TurnEnd(self.tracker.pauses.positions, self.tracker.last_call_ids())
+        await super()._end_turn(caller)
+
+    @override
+    async def _check_limits(self, caller: WaitingCaller) -> None:
+        if self._resolver.limit_check:
+            await self._resolver.limit_check.before_commit(caller)
+
+    @override
+    async def _mark_end(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        is_undone = is_failure(error) and self.transaction.options.rollback != "on_request"
+        effects_may_stay = self.transaction.saga_client.started and not is_undone
+        # The block around a run may still begin its saga, and may handle the error.
+        await self._resolver.markers.run_ends(caller, writes_marker=effects_may_stay or not self.owns)
 
 
 def _named_thread(start: RunArguments) -> str:

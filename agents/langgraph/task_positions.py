@@ -8,6 +8,7 @@ superstep 1 of the first subgraph that the node ``checkout`` runs in superstep 3
 A position depends neither on checkpoint ids, which a crash can lose, nor on the ids that a model gives to its calls.
 """
 
+from fnmatch import fnmatchcase
 from typing import Literal, NamedTuple
 
 DETACHED = "~"
@@ -113,6 +114,11 @@ def graph_of(position: TaskPosition) -> str:
     """A name for the run of the graph to which a task belongs; empty for a block."""
     node = node_of(position)
     return "/".join([*(":".join(map(str, segment)) for segment in node[:-1]), *(last.graph for last in node[-1:])])
+
+
+def path_matches(path: str, pattern: str) -> bool:
+    """Whether an option's entry names a node. A middleware's name may have brackets, which are no pattern."""
+    return path == pattern or fnmatchcase(path, pattern)
 
 
 def without_numbers(position: TaskPosition) -> list[str]:

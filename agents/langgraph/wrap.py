@@ -36,7 +36,7 @@ from countermand.agents.langgraph.internals import (
     is_result,
 )
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
-from countermand.agents.langgraph.run import WrappedGraphRun
+from countermand.agents.langgraph.run import WrappedGraphRun, new_run
 from countermand.agents.langgraph.stream_chunks import RunResult, StreamChunkFormat
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
 from countermand.agents.langgraph.threads.thread import WRITER
@@ -157,11 +157,11 @@ class _SagaGraphMixin:
         return _with_report(await cast("Any", super()).ainvoke(input, config, _ended=ended, **options), ended)
 
     def stream(self, input: object, config: RunnableConfig | None = None, **options: object) -> Iterator[object]:  # noqa: A002
-        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config or {}, options)
+        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config, options)
         return stream.chunks(cast("Any", super()).stream)
 
     def astream(self, input: object, config: RunnableConfig | None = None, **options: object) -> AsyncGenerator[object]:  # noqa: A002
-        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config or {}, options)
+        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config, options)
         return stream.achunks(cast("Any", super()).astream)
 
     def astream_events(self, *given: object, **options: object) -> object:
@@ -176,14 +176,21 @@ class _SagaStream:
     """One call of ``stream`` or ``astream``: LangGraph's chunks, and the saga's own in the same format."""
 
     def __init__(
-        self, graph: AnyGraph, wrapping: WrapArguments, given: object, config: RunnableConfig, options: dict[str, Any]
+        self,
+        graph: AnyGraph,
+        wrapping: WrapArguments,
+        given: object,
+        config: RunnableConfig | None,
+        options: dict[str, Any],
     ) -> None:
         self._is_streamed = "_ended" not in options
         self._ended: list[TransactionFinished] = options.pop("_ended", [])
         self._wrapping: WrapArguments = options.pop("_wrapping", wrapping)
         self._graph = graph
         self._input = given
-        self._config = config
+        # LangChain takes an entry that is None for a missing one.
+        entries = (config or {}).items()
+        self._config = cast("RunnableConfig", {name: value for name, value in entries if value is not None})
         self._options = options
         self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
         self._chunks = StreamChunkFormat(graph, options)
@@ -325,7 +332,7 @@ class _SagaStream:
         start = RunArguments(
             self._graph, self._input, self._config, context, self._output_keys, results, self._is_streamed
         )
-        return WrappedGraphRun(outer, options, start, owns=owns)
+        return new_run(outer, options, start, owns=owns)
 
     def _own_idempotency_key(self, outer: CallScope) -> str | None:
         """The key in the config of a nested run, unless it has only inherited that of the outer run."""
@@ -335,11 +342,11 @@ class _SagaStream:
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
         """Add the scope in which the graph's tools find their transaction, and a cache that holds no effects."""
-        settings = config.get("configurable") or {}
+        settings = config.get("configurable", {})
         # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
         cache = settings.get(CACHE) or self._graph.cache
         added = {SCOPE: scope, CACHE: EffectFreeNodeCache(cache, scope.transaction) if cache else cache}
-        metadata = {**(config.get("metadata") or {})}
+        metadata = {**config.get("metadata", {})}
         if scope.may_continue:
             # A ``rollback`` option says that refusals undo nothing. ``TaskTracker`` reads that from a task's metadata.
             metadata[MAY_CONTINUE] = True

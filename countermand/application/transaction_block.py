@@ -17,7 +17,7 @@ from typing import Self
 
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.options import TransactionOptions
-from countermand.agents.langgraph.tracking.tasks import is_failure
+from countermand.agents.langgraph.tracking.tasks import failure_in
 from countermand.agents.langgraph.transaction.commit import finish
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller
@@ -96,8 +96,7 @@ class TransactionBlock:
         return state if isinstance(state, TransactionFinished) else TransactionFinished(None)
 
     def __enter__(self) -> Self:
-        # A block that is entered twice must not claim its key again before ``_enter`` raises the error.
-        if self._key is not None and not self._entered:
+        if self._key is not None:
             SyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
         return self._enter()
 
@@ -120,6 +119,8 @@ class TransactionBlock:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
         self._entered = True
+        # A block that is entered twice must not claim its key again before it gets here.
+        self._key = None
         self._enclosing_scope = block_scope.get()
         if self._scope.outer:
             # The outer block must not commit while this one is still running, as in another task.
@@ -129,18 +130,18 @@ class TransactionBlock:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
-            end_transaction = partial(finish, self._transaction, error if is_failure(error) else None)
+            end_transaction = partial(finish, self._transaction, failure_in(error))
             finished = SyncCaller(self._transaction.engine.submit, end_transaction).wait()
             _raise_unless_committed(finished, error)
 
     async def __aenter__(self) -> Self:
-        if self._key is not None and not self._entered:
+        if self._key is not None:
             await AsyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
         return self._enter()
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
-            end_transaction = partial(finish, self._transaction, error if is_failure(error) else None)
+            end_transaction = partial(finish, self._transaction, failure_in(error))
             finished = await AsyncCaller(self._transaction.engine.submit, end_transaction).wait_for_cleanup()
             _raise_unless_committed(finished, error)
 
@@ -159,7 +160,7 @@ class TransactionBlock:
             return True
 
         # Record the error in the transaction, since the code around this inner block may catch it.
-        transaction.fail(error if is_failure(error) else None)
+        transaction.fail(failure_in(error))
         transaction.active_runs.discard(self)
         if transaction.is_finished and error is None:
             # Say that this block ran in a task for which the outer block did not wait. Returning normally would suggest

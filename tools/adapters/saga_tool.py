@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Annotated, Any, Protocol, cast, override
+from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.messages import ToolMessage
@@ -130,6 +131,16 @@ class ToolInvocation:
     def chosen(self) -> dict[str, object]:
         """The arguments without the injected ones."""
         return without_injected(self.tool, self.arguments)
+
+    @property
+    def run_id(self) -> UUID | None:
+        """The id of the tool's LangChain run."""
+        return self.run_manager and self.run_manager.run_id
+
+    @property
+    def parent_run_id(self) -> UUID | None:
+        """The id of the LangChain run within which the tool is called."""
+        return self.run_manager and self.run_manager.parent_run_id
 
     def as_call(self, step: StepContext | None) -> Call:
         """The call as the functions of its tool's declaration see it."""

@@ -75,9 +75,9 @@ class LocalRead:
         is_repeatable: Whether a failed attempt may be retried.
     """
 
-    def __init__(self, transaction: Transaction, invocation: ToolInvocation, task: TaskContext | None) -> None:
+    def __init__(self, transaction: Transaction, invocation: ToolInvocation, task: TaskContext) -> None:
         self.is_repeatable = True
-        self._in_tool_node = task is not None and task.is_tool_node
+        self._in_tool_node = task.is_tool_node
         self._transaction = transaction
         self._invocation = invocation
         self._tool = invocation.tool.declaration

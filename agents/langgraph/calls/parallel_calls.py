@@ -45,7 +45,7 @@ class ParallelCall:
     """One call of the message.
 
     Attributes:
-        tool: The tool's declaration; None if the tool is not declared.
+        tool: The tool's declaration, or ``UNDECLARED_TOOL``.
         was_made: Whether an earlier run has made the call. If it does not come again, its task has already ended.
         task: LangGraph's id of the task that makes the call.
         interrupt: The error with which the call has paused the run.
@@ -53,7 +53,7 @@ class ParallelCall:
 
     name: str
     call_id: str | None
-    tool: ToolSpec | None
+    tool: ToolSpec
     status: ParallelCallStatus = ParallelCallStatus.EXPECTED
     was_made: bool = False
     task: str = ""
@@ -62,21 +62,19 @@ class ParallelCall:
     @property
     def has_effect(self) -> bool:
         """Whether its tool is declared with an effect."""
-        return self.tool is not None and self.tool.effect is not EffectKind.READ
+        return self.tool.effect is not EffectKind.READ
 
     @property
     def is_pivot(self) -> bool:
         """Whether its effect can't be undone, and comes at once. A call in the outbox waits for the commit."""
-        return self.tool is not None and self.tool.effect is EffectKind.IRREVERSIBLE and not self.tool.outbox
+        return self.tool.effect is EffectKind.IRREVERSIBLE and not self.tool.outbox
 
     def is_declared_after(self, other: ParallelCall) -> bool:
         """Whether this call's tool names the other call's tool in ``after``, or in ``paid_by`` as its payment.
 
         Two calls of one tool never follow each other in this way, or each would need the other.
         """
-        if self.tool is None or other.name == self.name:
-            return False
-        return other.name in {*self.tool.after, self.tool.paid_by}
+        return other.name != self.name and other.name in {*self.tool.after, self.tool.paid_by}
 
     def needs(self, other: ParallelCall) -> bool:
         """Whether this call may run only if the other one has succeeded."""
@@ -210,7 +208,7 @@ class ParallelCallOrder:
         """Raise if a call that this one needs has failed; or else, if such a call has paused the run."""
         needed = [other for other in self._before(call) if call.needs(other)]
         for other in needed:
-            may_fail = other.tool is not None and other.tool.optional and not call.is_declared_after(other)
+            may_fail = other.tool.optional and not call.is_declared_after(other)
             if other.status is ParallelCallStatus.FAILED and not may_fail:
                 raise PolicyRefused("after", f"it depends on {other.name}, which has failed")
         for other in needed:

@@ -49,12 +49,8 @@ _AGENTS_TOOL_NODE = "tools"
 
 def task_ids(config: RunnableConfig | None) -> list[str]:
     """Return the ids of the graph tasks that the calling code and ``config`` belong to; none outside a graph."""
-    ids: list[str] = []
-    for source in (ensure_config(), config or {}):
-        metadata = source.get("metadata") or {}
-        if task_id := metadata.get(TASK):
-            ids.append(task_id)
-    return ids
+    sources = (ensure_config(), ensure_config(config))
+    return [task_id for source in sources if (task_id := source.get("metadata", {}).get(TASK))]
 
 
 @dataclass
@@ -62,11 +58,13 @@ class _ActiveCall:
     """A call in progress.
 
     Attributes:
+        task: The task that makes it.
         step: The call as a step of the saga; None for a plain read.
         has_returned: Whether it has ended without an exception.
         result: What it has returned.
     """
 
+    task: TaskContext
     step: StepCall | None
     has_returned: bool = False
     result: object = None
@@ -169,7 +167,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(LocalRead(self.transaction, invocation, self.task(invocation.config)).run())
+                return call.returns(LocalRead(self.transaction, invocation, call.task).run())
             with step.entered():
                 SyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
@@ -179,7 +177,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(await LocalRead(self.transaction, invocation, self.task(invocation.config)).arun())
+                return call.returns(await LocalRead(self.transaction, invocation, call.task).arun())
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
@@ -193,7 +191,7 @@ class CallScope:
         task = self._task_for_step(self.task(), tool.placeholder)
 
         # The saga never sees this call, and so can't apply a rule to it.
-        policy = transaction.options.policy or Policy()
+        policy = transaction.policy
         if _is_excluded(tool.name, policy):
             self._stop(f"the policy does not allow {tool.name!r}: list it in Policy(tools=...), or remove the tool")
         if tool.name in policy.ruled_tools:
@@ -263,7 +261,7 @@ class CallScope:
         if self._calling_tool():
             return
 
-        policy = self.transaction.options.policy or Policy()
+        policy = self.transaction.policy
         if name in policy.ruled_tools:
             # The call would bypass the saga, and with it the rule.
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
@@ -294,29 +292,32 @@ class CallScope:
         """Decide whether a call is a step or a plain read. Afterwards, tell the policy what the call has returned."""
         transaction = self.transaction
         tool = invocation.tool.declaration
-        task = self.task(invocation.config)
+        own_task = self.task(invocation.config)
+        # A graph that is not wrapped may still read.
+        task = own_task or self.block
         args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
-        (task or self.block).show_messages(transaction)
+        task.show_messages(transaction)
 
-        is_inner = task is not None and task.composite_call_of(invocation) is not None
+        is_inner = task.composite_call_of(invocation) is not None
         if tool.effect is not EffectKind.READ:
             record_possible_effect()
         step = None
         if is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
-            step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
+            task = self._task_for_step(own_task, tool)
+            step = StepCall(transaction, task, invocation, args, excused=self.may_continue)
         elif tool.untrusted_output:
             # A pause would start the saga, to keep the taint. Its principal can be read only here, within a task.
             transaction.apply_options()
             transaction.reads.read_untrusted = True
 
-        call = _ActiveCall(step)
+        call = _ActiveCall(task, step)
         try:
             yield call
         finally:
             # A failed call is recorded too, since the text of an error also comes from the provider.
             failed = not call.has_returned or error_in(call.result) is not None
             result = None if failed else as_json(call.result)
-            is_in_outermost_graph = task is not None and len(task.position) == 1
+            is_in_outermost_graph = len(task.position) == 1
             # Any later process finds such a result in the thread, so the ids in it need not be saved separately.
             becomes_thread_message = invocation.call_id is not None and is_in_outermost_graph
             transaction.reads.add(tool, args, result, failed=failed, in_thread=becomes_thread_message)
@@ -374,8 +375,8 @@ class CallScope:
         if declared.effect is not EffectKind.READ:
             return True
 
-        policy = self.transaction.options.policy
-        has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
+        policy = self.transaction.policy
+        has_rule = tool.name in policy.ruled_tools or _is_excluded(tool.name, policy)
         # Only a step has an idempotency key or a ``StepContext`` to pass to the tool's function.
         parameters = tool.definition.parameters
         takes_key_or_context = bool(parameters.keys or parameters.contexts)

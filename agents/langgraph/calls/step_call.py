@@ -107,7 +107,7 @@ class StepCall:
         self._tool = invocation.tool.declaration
         self._is_read = self._tool.effect is EffectKind.READ
         self._outer = task.composite_call_of(invocation)
-        self._agent = agent_in(invocation.config.get("metadata") or {})
+        self._agent = agent_in(invocation.config.get("metadata", {}))
 
         # A hand-written tool node passes on no call id. The model's last message then shows that it has asked.
         has_call_id = invocation.call_id is not None
@@ -121,7 +121,7 @@ class StepCall:
             is_inner=is_inner,
             only_call=task.only_call == self._tool.name,
             injected=injected_by_caller(invocation),
-            outer_call_id=task.outer_call_ids.get(getattr(invocation.run_manager, "run_id", None), ""),
+            outer_call_id=task.outer_call_ids.get(invocation.run_id, ""),
             is_after_task=task.is_after_task,
         )
         self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
@@ -132,8 +132,7 @@ class StepCall:
         self._describe(self._record, args, excused=excused)
 
         # If a runnable around the call fails, its retry or its fallback may claim the call.
-        enclosing_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
-        task.on_failure.append((enclosing_run, self._record.abandon))
+        task.on_failure.append((invocation.parent_run_id, self._record.abandon))
         self._code = ToolRunner(transaction, invocation)
         self._reply = SagaReply()
         self._repeats_residual = False
@@ -318,8 +317,7 @@ class StepCall:
 
     def _report_refusal_to_siblings(self) -> None:
         """Stop the calls that need this one. To LangChain's callbacks, a returned refusal looks like a result."""
-        run = self._invocation.run_manager
-        if slot := run and self._task.slots.pop(run.run_id, None):
+        if slot := self._task.slots.pop(self._invocation.run_id, None):
             slot.siblings.end(slot.call, ParallelCallStatus.FAILED)
 
     def for_caller(self, result: object) -> object:
@@ -364,15 +362,15 @@ class StepCall:
     async def _await_siblings(self) -> None:
         """Wait for the calls of the same message that come first. Raises as ``ParallelCallOrder.await_turn``."""
         # An inner effect waits in the slot of its outer call.
-        run = self._outer if self._outer and not self._is_read else self._invocation.run_manager
-        slot = self._task.slots.get(run.run_id) if run else None
+        run = self._outer if self._outer and not self._is_read else self._invocation
+        slot = self._task.slots.get(run.run_id)
         # A message's only call has no slot. A repeat of a call that is done has no new effect to put in order.
         if slot is not None and not self._record.done:
             try:
                 await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
             except GraphInterrupt as pause:
                 # As in ``CallWaits``, the task has to pause even if its code swallows this.
-                self._task.pause = self._task.pause or tuple(pause.args[0])
+                self._task.must_pause(pause.args[0])
                 raise
 
     async def _send_after_corrections(self, caller: WaitingCaller) -> SagaReply:
@@ -565,7 +563,7 @@ class StepCall:
 
     def _policy_to_send(self) -> Policy:
         """This release's policy, whose rules the saga adds to its own; an empty one if the saga has the same."""
-        policy = self._transaction.options.policy or Policy()
+        policy = self._transaction.policy
         start = self._transaction.saga_client.start
         # ``client`` numbers the runs of a served turn from 1. An earlier one may have belonged to another release, and
         # have changed the saga's rules, so ``start.policy`` no longer shows which rules the saga has.

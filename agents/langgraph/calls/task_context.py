@@ -68,13 +68,17 @@ class TaskContext:
     outer_call_ids: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
-    slots: dict[UUID, ParallelCallSlot] = field(default_factory=dict[UUID, ParallelCallSlot])
-    composite_calls: dict[UUID, CompositeCall] = field(default_factory=dict[UUID, CompositeCall])
+    slots: dict[UUID | None, ParallelCallSlot] = field(default_factory=dict[UUID | None, ParallelCallSlot])
+    composite_calls: dict[UUID | None, CompositeCall] = field(default_factory=dict[UUID | None, CompositeCall])
 
     @property
     def is_left_over(self) -> bool:
         """Whether this execution, or one around it, has failed. LangGraph lets the ``@task``s of such code run on."""
         return self.has_failed or (self.outer is not None and self.outer.is_left_over)
+
+    def must_pause(self, interrupts: Sequence[Interrupt]) -> None:
+        """Record that a call has paused the run. The first interrupts count."""
+        self.pause = self.pause or tuple(interrupts)
 
     def check_not_paused(self) -> None:
         """Raise ``GraphInterrupt`` if the task's code has gone on after an interrupt that was meant to end it.
@@ -102,8 +106,7 @@ class TaskContext:
 
     def composite_call_of(self, invocation: ToolInvocation) -> CompositeCall | None:
         """The composite call whose own code makes a call, if there is one."""
-        parent_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
-        return self.composite_calls.get(parent_run) if parent_run else None
+        return self.composite_calls.get(invocation.parent_run_id)
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""

@@ -101,7 +101,7 @@ class CallWaits:
         interrupts = prompt.raise_at(position)
         # A subagent with a thread of its own returns at the interrupt. Each enclosing task then raises it again.
         for task in self._task.lineage():
-            task.pause = task.pause or interrupts
+            task.must_pause(interrupts)
         return interrupts
 
     async def _await_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
@@ -144,7 +144,7 @@ class CallWaits:
         """
         await self._transaction.save()
         # A fallback or an ``except`` around the tool may swallow the error. The task then raises it when it ends.
-        self._task.pause = self._task.pause or interrupts
+        self._task.must_pause(interrupts)
         return GraphInterrupt(interrupts)
 
 

@@ -46,11 +46,8 @@ class AnswerKeys:
 
     async def add(self, key: str, caller: WaitingCaller, *, conflict: str = "") -> None:
         """Record that a key answers this run's pause. ``conflict`` is an interrupt that had another answer."""
-        marker = new_marker()
-        marker["channel_values"] = {_PAUSE: sorted(self._pause()), _CONFLICT: conflict}
-        # A checkpointer stores only the values that have a version.
-        marker["channel_versions"] = dict.fromkeys(marker["channel_values"], marker["id"])
-        await self.thread.put_marker(_namespace_of(key), marker, caller)
+        values = {_PAUSE: sorted(self._pause()), _CONFLICT: conflict}
+        await self.thread.put_values(_namespace_of(key), new_marker(), values, caller)
 
     def _pause(self) -> set[str]:
         """Identify this run's pause, by its checkpoint and the interrupts that could take an answer without an id."""

@@ -7,6 +7,7 @@ from typing import Self
 
 from langgraph.checkpoint.base import PendingWrite
 
+from countermand.agents.langgraph.internals import written_to
 from countermand.saga.model.types import FrozenModel
 
 # The channels of the writes. LangGraph ignores them, since they belong to none of its tasks.
@@ -55,8 +56,8 @@ class ResumeClaimLog:
     @classmethod
     def of(cls, writes: Sequence[PendingWrite]) -> Self:
         """Read the log from a checkpoint's pending writes."""
-        claims = [ClaimRecord.model_validate_json(value) for _, channel, value in writes if channel == CLAIM]
-        releases = [ClaimReleaseRecord.model_validate_json(value) for _, channel, value in writes if channel == RELEASE]
+        claims = map(ClaimRecord.model_validate_json, written_to(CLAIM, writes))
+        releases = [*map(ClaimReleaseRecord.model_validate_json, written_to(RELEASE, writes))]
         return cls(sorted(claims, key=lambda claim: claim.number), releases)
 
     def accepted(self) -> dict[str, str]:

@@ -201,7 +201,7 @@ async def resume(transaction: Transaction, origin: StartingCheckpoint) -> Checkp
 
 def _may_reopen(progress: ResumeState) -> bool:
     """Whether a saga has ended so that its run can continue in it: it was kept, or has stopped after its pivot."""
-    if progress.ended is None or _has_dropped_calls(progress):
+    if progress.ended is None or _has_dropped_calls(progress, progress.ended):
         return False
     return can_go_forward(progress.ended.report) or keeps_calls(progress.ended.report)
 
@@ -241,7 +241,7 @@ async def _resume_ended(
     if _may_have_changed(report):
         report = await _current_report(transaction, saga_ref.saga)
 
-    if report.state in LASTING and not _has_dropped_calls(progress):
+    if report.state in LASTING and not _has_dropped_calls(progress, ended):
         transaction.earlier.inherit(ended.session)
         transaction.run_state.load_for_replay(progress, saga_ref.saga)
         return saga_ref.model_copy(update={"committed": without_repeats(*saga_ref.committed, saga_ref.saga)})
@@ -250,7 +250,8 @@ async def _resume_ended(
         # The run can't start over, since the effects of its first saga remain.
         raise SagaRolledBack(await _current_report(transaction, saga_ref.finishes))
 
-    if undid_nothing(report) or _precedes_calls(origin, progress):
+    is_all_undone = ended.report.state is SagaState.COMPENSATED
+    if undid_nothing(report) or (is_all_undone and _precedes_calls(origin, progress)):
         await _start_over(transaction, saga_ref)
         return saga_ref
 
@@ -297,9 +298,9 @@ async def _current_report(transaction: Transaction, saga_id: str) -> SagaReport:
     return saga.as_report()
 
 
-def _has_dropped_calls(progress: ResumeState) -> bool:
+def _has_dropped_calls(progress: ResumeState, ended: TransactionResult) -> bool:
     """Whether a stopped saga has dropped a queued call. The graph takes that call for made, and would not repeat it."""
-    if progress.ended is None or progress.ended.report.state is SagaState.COMMITTED:
+    if ended.report.state is SagaState.COMMITTED:
         return False
     queued = [record for record in RunState.of(progress).calls.records if record.traits.uses_outbox]
     return any(
@@ -309,9 +310,7 @@ def _has_dropped_calls(progress: ResumeState) -> bool:
 
 
 def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
-    """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
-    if progress.ended is None or progress.ended.report.state is not SagaState.COMPENSATED:
-        return False
+    """Whether the checkpoint predates all calls of its saga."""
     # A checkpoint also holds the results of the next superstep's finished tasks.
     last_known_step = origin.step + 1 + origin.edits
 

@@ -25,6 +25,7 @@ from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.types import Send
 
 from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.agents.langgraph.internals import writes_of
 from countermand.agents.langgraph.table.rows import CallRecord
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import GraphThread
@@ -85,7 +86,7 @@ def with_new_tool_names(saved: CheckpointTuple | None, tools: GraphTools) -> Che
     checkpoint = saved.checkpoint.copy()
     checkpoint["channel_values"] = _renamed(checkpoint["channel_values"], new_names)
     # These have the results of ``@task``s, one of which may have asked the model.
-    writes = [(task, channel, _renamed(value, new_names)) for task, channel, value in saved.pending_writes or []]
+    writes = [(task, channel, _renamed(value, new_names)) for task, channel, value in writes_of(saved)]
     return saved._replace(checkpoint=checkpoint, pending_writes=writes)
 
 

@@ -23,7 +23,7 @@ from typing import Any, cast
 from langgraph.types import Command
 
 from countermand.agents.langgraph.approvals import asks_for_consent
-from countermand.agents.langgraph.internals import names_interrupts
+from countermand.agents.langgraph.internals import names_interrupts, writes_of
 from countermand.agents.langgraph.threads.claim_log import (
     CLAIM,
     RELEASE,
@@ -258,7 +258,7 @@ class ResumeClaim:
 
     async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> ResumeClaimLog:
         saved = await self._thread.read(self._thread.at(checkpoint_id=checkpoint_id), caller)
-        return ResumeClaimLog.of(saved.pending_writes or []) if saved else ResumeClaimLog()
+        return ResumeClaimLog.of(writes_of(saved)) if saved else ResumeClaimLog()
 
     async def _write(
         self, checkpoint_id: str, task_id: uuid.UUID, channel: str, record: FrozenModel, caller: WaitingCaller

@@ -48,7 +48,7 @@ from countermand.agents.langgraph.threads.previous_saga import awaits_provider, 
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_release, check_tools
 from countermand.agents.langgraph.threads.resume_claims import ResumeClaim
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
-from countermand.agents.langgraph.threads.session_limit import SessionLimitCheck, session_limit
+from countermand.agents.langgraph.threads.session_limit import SessionLimitCheck
 from countermand.agents.langgraph.threads.taint_store import TaintStore
 from countermand.agents.langgraph.threads.thread import (
     REMEMBERED,
@@ -112,7 +112,7 @@ class SagaResolver:
         # The interrupts that this run removed from the thread, by task id.
         self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
         # The id that a server, such as LangGraph's Agent Server, has given to the run.
-        metadata = ensure_config().get("metadata", {}) | (start.config.get("metadata") or {})
+        metadata = ensure_config().get("metadata", {}) | start.config.get("metadata", {})
         self._run_id = metadata.get("run_id")
 
     @property
@@ -216,7 +216,7 @@ class SagaResolver:
         await fork.pass_on()
         await self._taint_store.load_taint(caller)
         await self._report_end_to_thread(origin, fork, caller)
-        if session_limit(transaction).is_set:
+        if transaction.policy.limits.session.is_set:
             self.limit_check = SessionLimitCheck(transaction, self.thread, self.since, caller)
             transaction.threads.limit_checks[self._thread_key] = self.limit_check.before_call
 
@@ -248,7 +248,7 @@ class SagaResolver:
         checkpoint_id = self.thread.checkpoint_id
         self._configure({"checkpoint_id": checkpoint_id} if checkpoint_id else {})
         metadata = {
-            **(self.config.get("metadata") or {}),
+            **self.config.get("metadata", {}),
             SAGA_REF_KEY: saga_ref.model_dump_json(exclude_defaults=True),
         }
         self.config = self.config | {"metadata": metadata}
@@ -328,7 +328,7 @@ class SagaResolver:
     async def _add_overlapping_spending(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
         """Add the spending of the runs that overlapped with the thread's last run, which its saga ref lacks."""
         transaction = self._transaction
-        if not (session_limit(transaction).is_set and self._may_meet_saga):
+        if not (transaction.policy.limits.session.is_set and self._may_meet_saga):
             return
         saga_ids = await sagas_between(self.thread, caller, since=origin.saga_ref.since, until=self.thread.start)
         by_saga = await spent_in(saga_ids, transaction)

@@ -17,18 +17,12 @@ from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import for_developer
-from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.policy.limits import StepExpense, check_session
 
 _NAMESPACE = f"{NAMESPACE_PREFIX}spenders"
 
 _MARKERS_READ = 100
 """How many of the newest markers a check reads. Each stands for one call that could not be undone."""
-
-
-def session_limit(transaction: Transaction) -> Limit:
-    """The limit on what all runs of a transaction's thread may spend together."""
-    return (transaction.options.policy or Policy()).limits.session
 
 
 @dataclass(frozen=True)
@@ -67,11 +61,8 @@ class SessionLimitCheck:
             raise PolicyRefused("limit.session", for_developer("the limit per session can't be checked", advice))
 
         self.began_in.continues_after_leaving = True
-        marker = new_marker()
-        marker["channel_values"] = {"spender": {"saga": self.transaction.saga_client.id, "expense": own[-1].key}}
-        # A checkpointer stores only the values that have a version.
-        marker["channel_versions"] = {"spender": marker["id"]}
-        await self.thread.put_marker(_NAMESPACE, marker, self.began_in)
+        spender = {"saga": self.transaction.saga_client.id, "expense": own[-1].key}
+        await self.thread.put_values(_NAMESPACE, new_marker(), {"spender": spender}, self.began_in)
         await self._check(own, self.began_in)
 
     async def _own_expenses(self) -> Sequence[StepExpense]:
@@ -85,7 +76,7 @@ class SessionLimitCheck:
         session = transaction.earlier.policy_state.merged(spent_by_others(by_saga, transaction.saga_client.id))
         # An expense of this saga that ``earlier`` has too must not count twice.
         others = [expense for expense in session.spent if expense not in own]
-        check_session(session_limit(transaction), others, own)
+        check_session(transaction.policy.limits.session, others, own)
 
     async def _marked_sagas(self, caller: WaitingCaller) -> list[str]:
         """The sagas that have left a marker, unless the run has inherited that spending from its checkpoint."""

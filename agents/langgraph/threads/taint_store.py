@@ -85,11 +85,8 @@ class TaintStore:
                     await self._thread.put_marker(mark, empty_checkpoint(), caller)
                     self._known.add(mark)
                 if reads.has_unsaved_ids:
-                    checkpoint = empty_checkpoint()
-                    checkpoint["channel_values"] = {"ids": reads.dump_ids()}
-                    # A checkpointer stores only the values that have a version.
-                    checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
-                    await self._thread.put_marker(_IDS + self._run.name, checkpoint, caller)
+                    ids = {"ids": reads.dump_ids()}
+                    await self._thread.put_values(_IDS + self._run.name, empty_checkpoint(), ids, caller)
             except NotImplementedError:
                 logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
                 # ``dump_ids`` has cleared this.

@@ -54,6 +54,8 @@ from countermand.agents.langgraph.internals import (
     interrupts_by_task,
     missing_nodes,
     pending_interrupts,
+    writes_of,
+    written_to,
 )
 from countermand.agents.langgraph.transaction.message_forms import (
     in_form_of,
@@ -146,7 +148,7 @@ class _SagaRefRevision(FrozenModel):
 
 
 def _revisions_of(saved: CheckpointTuple) -> list[_SagaRefRevision]:
-    written = [value for _, channel, value in saved.pending_writes or [] if channel == _REVISION]
+    written = written_to(_REVISION, writes_of(saved))
     return sorted(map(_SagaRefRevision.model_validate_json, written), key=lambda revision: revision.number)
 
 
@@ -360,7 +362,7 @@ class GraphThread:
             written=datetime.fromisoformat(saved.checkpoint["ts"]),
             run_id=saved.metadata.get("run_id"),
             is_named=self.checkpoint_id is not None,
-            writes=saved.pending_writes or [],
+            writes=writes_of(saved),
             awaited=awaited_nodes(start),
             is_paused_here=bool(interrupts[0]),
             interrupts=next((pending for pending in interrupts if pending), ()),
@@ -395,6 +397,15 @@ class GraphThread:
         metadata = cast("CheckpointMetadata", {**dict.fromkeys(self.settings), "step": -1})
         call = caller.call_in_background if in_background else caller.call
         await call(self.saver.put, self.saver.aput, self.at(namespace), marker, metadata, marker["channel_versions"])
+
+    async def put_values(
+        self, namespace: str, marker: Checkpoint, values: dict[str, Any], caller: WaitingCaller
+    ) -> None:
+        """Store a marker with some values."""
+        marker["channel_values"] = values
+        # A checkpointer stores only the values that have a version.
+        marker["channel_versions"] = dict.fromkeys(values, marker["id"])
+        await self.put_marker(namespace, marker, caller)
 
     async def newest(
         self, at: RunnableConfig, caller: WaitingCaller, *, limit: int, before: RunnableConfig | None = None

@@ -11,6 +11,7 @@ from countermand.agents.langgraph.calls.parallel_calls import (
     ParallelCallStatus,
 )
 from countermand.agents.langgraph.calls.task_context import TaskContext
+from countermand.agents.langgraph.graph_tools import UNDECLARED_TOOL
 from countermand.agents.langgraph.internals import current_messages
 from countermand.agents.langgraph.task_positions import node_of
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
@@ -52,15 +53,15 @@ class CallSlots:
         """Describe a call of a message. It may have ended already, before the run was paused."""
         in_subgraph = len(node_of(task.position)) > 1
         declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
-        sibling = ParallelCall(call["name"], call["id"], declared[0] if declared else None)
+        sibling = ParallelCall(call["name"], call["id"], next(iter(declared), UNDECLARED_TOOL))
         # A call that has ended in a paused superstep has no answer in the state yet. Only the table knows of it.
-        made = self._calls.calls_in_superstep(task.position, call["id"])
-        earlier = made[0] if made else None
+        if made := self._calls.calls_in_superstep(task.position, call["id"]):
+            earlier = made[0]
+            sibling.was_made = earlier.done
+            if earlier.refusal and earlier.counts:
+                sibling.status = ParallelCallStatus.FAILED
+            elif earlier.has_result:
+                sibling.status = ParallelCallStatus.SUCCEEDED
         if answer is not None:
             sibling.status = ParallelCallStatus.FAILED if answer.status == "error" else ParallelCallStatus.SUCCEEDED
-        elif earlier is not None and earlier.refusal and earlier.counts:
-            sibling.status = ParallelCallStatus.FAILED
-        elif earlier is not None and earlier.has_result:
-            sibling.status = ParallelCallStatus.SUCCEEDED
-        sibling.was_made = earlier is not None and earlier.done
         return sibling

@@ -45,7 +45,7 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.internals import ScratchpadCounters, is_breakpoint, running_runnable
+from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable
 from countermand.agents.langgraph.table.call_table import Tasks
 from countermand.agents.langgraph.task_positions import ChildKind, ChildTaskId, child_of
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
@@ -247,7 +247,7 @@ class ChildTaskNumbering:
     def set_paused(self, child: ChildTaskId, pause: GraphInterrupt) -> None:
         """Record that a child has no result which another could get, so its input may differ in a resumed task."""
         with self._lock:
-            self._attempt.paused[child] = () if is_breakpoint(pause) else tuple(pause.args[0])
+            self._attempt.paused[child] = tuple(pause.args[0])
             self._attempt.task.child_pauses.append(pause)
         key = self._key_of(child)
         if recorded := self._requests.get(key):
@@ -274,7 +274,7 @@ class ChildTaskNumbering:
         If no earlier attempt has run a child of this kind, no stored result is in the way. The attempt then keeps
         LangGraph's own numbers, and with them a subagent's memory.
         """
-        has_run_such_child = self._next[kind] != 0 or any(child.kind == kind for child in self._starts)
+        has_run_such_child = any(child.kind == kind for child in self._starts)
         if not has_run_such_child:
             return 0
         return self._attempt.number * _SERIES_LENGTH

@@ -22,7 +22,6 @@ may stand for an effect, so its call is a refusal too, until the model passes th
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from fnmatch import fnmatchcase
 from functools import partial
 from itertools import takewhile
 from typing import Any, Literal, cast
@@ -43,6 +42,7 @@ from countermand.agents.langgraph.task_positions import (
     is_below,
     is_within,
     node_of,
+    path_matches,
 )
 from countermand.agents.langgraph.tool_arguments import without_defaults
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
@@ -514,8 +514,7 @@ class CompletionTracker:
     def stop(self, agent_node: AgentNode, reason: str, *, may_be_retried: bool = False) -> None:
         """Record that an agent has ended early, unless ``may_end_early`` says that no work is left undone then."""
         path = agent_node.agent.path
-        # A middleware's name may have brackets, which a pattern would take for a set of characters.
-        if any(path == declared or fnmatchcase(path, declared) for declared in self._may_end_early):
+        if any(path_matches(path, declared) for declared in self._may_end_early):
             # Its open reads would count as another early end. A call with an effect still has to be made.
             for key, requested in self._open.copy().items():
                 if requested.graph is agent_node.graph and not self._has_effect(requested.call, requested.graph):

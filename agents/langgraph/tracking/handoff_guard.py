@@ -30,6 +30,7 @@ from pydantic import BaseModel
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCall, ParallelCallSlot
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import TaskContext
+from countermand.agents.langgraph.graph_tools import UNDECLARED_TOOL
 from countermand.agents.langgraph.internals import answers_invalid_calls
 from countermand.agents.langgraph.table.unfinished_work import EarlyStop
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, is_below
@@ -89,7 +90,7 @@ class HandoffGuard:
         node = self._tools.tool_node_of(call.name)
         # Of an agent that the graph does not show, only the form of its task reveals the ``ToolNode``.
         can_get_error = answers_invalid_calls(node) if node else bool(task.only_call)
-        is_harmless = not call.has_effect if call.tool else scope.counts_as_read(call.name)
+        is_harmless = scope.counts_as_read(call.name) if call.tool is UNDECLARED_TOOL else not call.has_effect
         error = self._conflict_of(slot, output) if can_get_error and is_harmless else ""
         if error:
             reason = f"the agent's call of {call.name} had to be repeated on its own, and the agent ended without that"

@@ -43,8 +43,8 @@ class MalformedCallGuard:
         # The calls that must not run, as their model has written them.
         self._incomplete: list[ToolCall] = []
         # The ids of the calls that a stream has delivered twice, and of those among them whose first copy has run.
-        self._doubled: set[str] = set()
-        self._made_once: set[str] = set()
+        self._doubled: set[str | None] = set()
+        self._made_once: set[str | None] = set()
 
     def correct(
         self, response: AIMessage, chunks: Sequence[AIMessageChunk], *, reason_expected: bool
@@ -104,8 +104,8 @@ class MalformedCallGuard:
             self._incomplete = [
                 call for call in self._incomplete if call["id"] != again["id"] and not _are_equal(call, again)
             ]
-            self._doubled.discard(again["id"] or "")
-            self._made_once.discard(again["id"] or "")
+            self._doubled.discard(again["id"])
+            self._made_once.discard(again["id"])
 
     def _disarm(self, response: AIMessage, why: str) -> list[tuple[str, object]]:
         """Remove the arguments of a response's calls. Each gets an id of its own, so that it can be refused."""

@@ -10,8 +10,7 @@ So does a breakpoint, unless the option names the node that follows it. If sever
 only if all of them say so.
 """
 
-from collections.abc import Collection
-from fnmatch import fnmatchcase
+from collections.abc import Collection, Mapping
 
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
@@ -21,7 +20,7 @@ from countermand.agents.langgraph.calls.waits import is_for_pending
 from countermand.agents.langgraph.internals import is_breakpoint
 from countermand.agents.langgraph.options import InterruptMode, OnInterrupt
 from countermand.agents.langgraph.table.run_state import RunState
-from countermand.agents.langgraph.task_positions import TaskPosition, is_within
+from countermand.agents.langgraph.task_positions import TaskPosition, is_within, path_matches
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.saga.model.errors import CountermandError
 
@@ -36,7 +35,7 @@ class PauseTracker:
     def __init__(self, declared: OnInterrupt | None, run_state: RunState, completion: CompletionTracker) -> None:
         self.tasks: list[AgentNode] = []
         self._default: InterruptMode | None = declared if isinstance(declared, str) else None
-        self._by_node = dict[str, InterruptMode]() if declared is None or isinstance(declared, str) else declared
+        self._by_node = declared if isinstance(declared, Mapping) else dict[str, InterruptMode]()
         self._calls = run_state.calls
         self._unfinished = run_state.unfinished
         self._completion = completion
@@ -115,8 +114,7 @@ class PauseTracker:
     def _mode_of(self, node: str) -> InterruptMode | None:
         """The mode of the first entry that matches a node's path."""
         for pattern, mode in self._by_node.items():
-            # A middleware's name may have brackets, which a pattern would take for a set of characters.
-            if node == pattern or fnmatchcase(node, pattern):
+            if path_matches(node, pattern):
                 return mode
         return self._default
 

@@ -369,9 +369,9 @@ class TaskTracker(GraphCallbackHandler):
     def _check_handoff(self, run_id: UUID, output: object) -> None:
         """Give the model an error in place of a handoff that can't take place together with its other calls."""
         attempt = self._runs.task_around(run_id)
-        slot = attempt.task.slots.get(run_id) if attempt else None
-        if attempt is None or slot is None:
+        if attempt is None or run_id not in attempt.task.slots:
             return
+        slot = attempt.task.slots[run_id]
         if reason := self._handoffs.review(
             self._undeclared.innermost_scope(), attempt.task, attempt.agent_node, slot, output
         ):
@@ -408,7 +408,7 @@ class TaskTracker(GraphCallbackHandler):
         slot.siblings.end(slot.call, status, error)
         if isinstance(error, GraphInterrupt) and slot.siblings.is_needed(slot.call):
             # The calls that need this one pause without a question, so a middleware must not swallow this one's.
-            attempt.task.pause = attempt.task.pause or tuple(error.args[0])
+            attempt.task.must_pause(error.args[0])
 
     def _start_task(
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
@@ -569,12 +569,11 @@ class TaskTracker(GraphCallbackHandler):
         attempt.graph.interrupted = True
         if caller := attempt.caller:
             caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
-        if not is_breakpoint(interrupt):
-            self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
-            outer = attempt.task.outer
-            if outer and attempt.graph.resumable and any(map(waits_for_call, interrupt.args[0])):
-                # An approval raises where the plain code does not, so an ``except`` may take it for an error.
-                outer.pause = outer.pause or tuple(interrupt.args[0])
+        self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
+        outer = attempt.task.outer
+        if outer and attempt.graph.resumable and any(map(waits_for_call, interrupt.args[0])):
+            # An approval raises where the plain code does not, so an ``except`` may take it for an error.
+            outer.must_pause(interrupt.args[0])
         # A graph with a thread of its own returns at its interrupt, and the run goes on.
         if not any(segment.graph.startswith(DETACHED) for segment in position):
             self.pauses.task_paused(attempt.agent_node, interrupt)
@@ -614,6 +613,11 @@ class TaskTracker(GraphCallbackHandler):
 def is_failure(error: BaseException | None) -> bool:
     """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
     return error is not None and not isinstance(error, GraphBubbleUp) and not is_pause(error)
+
+
+def failure_in(error: BaseException | None) -> BaseException | None:
+    """Return an exception if it is a real error, and otherwise None."""
+    return error if is_failure(error) else None
 
 
 def _has_structured_response(output: object) -> bool:

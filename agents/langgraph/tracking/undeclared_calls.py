@@ -5,7 +5,7 @@ from itertools import takewhile
 
 from langchain_core.messages import HumanMessage, ToolMessage
 
-from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware
+from countermand.agents.langgraph.builtin_tools import abort_transaction, commit_transaction
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.handoff_guard import is_handoff_back
@@ -59,7 +59,7 @@ class UndeclaredCalls:
                 self.innermost_scope().record_undeclared(name, has_run=True)
 
     def _is_undeclared(self, name: str, graph: TrackedGraphRun) -> bool:
-        is_built_in = any(name == tool.name for tool in KeepOpenMiddleware.tools)
+        is_built_in = name in {commit_transaction.name, abort_transaction.name}
         is_declared = self._tools.is_declared(name, in_subgraph=graph is not self._root)
         return not (is_built_in or is_declared)
 

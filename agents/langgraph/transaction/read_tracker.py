@@ -21,21 +21,15 @@ from typing import NamedTuple
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
 
-from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.agents.langgraph.graph_tools import UNDECLARED_TOOL, GraphTools
 from countermand.saga.client.loop_bridge import EngineWork
 from countermand.saga.model.lock_names import ALREADY_DONE
-from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.policy.ownership import owned_ids, used_ids
 from countermand.saga.policy.taint import SourcedText, has_traced_values, passages_of, said_by_user, sources_of
 from countermand.tools import name_index
-
-_UNDECLARED = ToolDescriptor(
-    options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
-).as_tool()
-"""Stands in for a tool that is not declared: a read without any trusted field."""
 
 _FIELD = re.compile(r"""\b(\w++)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
 """A field in the text of a model, a dataclass or a dict, which is how LangChain shows what it can't write as JSON."""
@@ -206,7 +200,7 @@ class ReadTracker:
 
         declared = self._tools.declarations(message.name or "", in_subgraph=in_subgraph)
         # The message has only a name, which several declared tools may share. The result is recorded for each of them.
-        tools = declared or [replace(_UNDECLARED, name=message.name or "a tool")]
+        tools = declared or [replace(UNDECLARED_TOOL, name=message.name or "a tool")]
         # No field is trusted unless we know which tool has returned it, and for which arguments.
         is_reliable = has_succeeded and args is not None and len(tools) == 1
         if not is_reliable:

@@ -253,6 +253,11 @@ class Transaction:
         return self.saga_client.start.options if self.served else self.engine.options
 
     @property
+    def policy(self) -> Policy:
+        """The option ``policy``, or else one without rules."""
+        return self.options.policy or Policy()
+
+    @property
     def is_finished(self) -> bool:
         """Whether the run or block has ended."""
         return isinstance(self.state, TransactionFinished)
@@ -360,14 +365,7 @@ class Transaction:
         if self.options.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
 
-        start = ApplicationSagaInput(
-            lease=self._lease,
-            policy=self.options.policy or Policy(),
-            principal=request.principal,
-            thread=self.threads.first_id,
-            rollback=self.options.rollback,
-            traceparent=traceparent_of(self.span),
-        )
+        start = self._saga_input(request.principal)
         with unreachable_means(f"Request {request.key!r} was not run"):
             self.saga_client, original_outcome = await claim(self.engine, request, start, caller)
 
@@ -393,7 +391,6 @@ class Transaction:
         This also fixes the saga's principal and policy. Raises ``CountermandError``.
         """
         tool = definition.tool
-        policy = self.options.policy or Policy()
         if self.is_finished:
             # The call comes from background work that has outlived its run or block.
             raise NoTransaction(tool.name)
@@ -419,7 +416,7 @@ class Transaction:
             )
 
         # A rule with a misspelled name would leave its tool unguarded. ``name_index`` knows all tools of this process.
-        if unknown := policy.ruled_tools - name_index.names():
+        if unknown := self.policy.ruled_tools - name_index.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
 
         self.apply_options()
@@ -468,18 +465,21 @@ class Transaction:
     def act_for(self, principal: Principal) -> Principal:
         """Set the input with which the saga will start; or, once it has started, check that it has this principal."""
         if not self.saga_client.started:
-            self.saga_client.start = ApplicationSagaInput(
-                lease=self._lease,
-                policy=self.options.policy or Policy(),
-                principal=principal,
-                thread=self.threads.first_id,
-                earlier=self.earlier.policy_state,
-                rollback=self.options.rollback,
-                traceparent=traceparent_of(self.span),
-            )
+            self.saga_client.start = self._saga_input(principal)
         self.check_principal(principal)
         self._principal = principal
         return principal
+
+    def _saga_input(self, principal: Principal) -> ApplicationSagaInput:
+        return ApplicationSagaInput(
+            lease=self._lease,
+            policy=self.policy,
+            principal=principal,
+            thread=self.threads.first_id,
+            earlier=self.earlier.policy_state,
+            rollback=self.options.rollback,
+            traceparent=traceparent_of(self.span),
+        )
 
     def continue_as(self, saga: ResumeState) -> None:
         """Adopt the principal and ``rollback`` of a saga that is taken over. With another principal, this fails."""
