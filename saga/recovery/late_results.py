@@ -94,9 +94,9 @@ def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) ->
         ended_without_commit = state in {*UNDONE, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
         was_given_up = step.outcome is CallOutcome.UNKNOWN and ended_without_commit
         return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
-    if step.compensation is CompensationStatus.DONE:
-        # Without a key, this is the call's last attempt, and so the effect that was undone. Of several attempts with a
-        # key, one may have landed after the undo.
+    if step.compensation is CompensationStatus.DONE or (step.result is not None and not tool.repeatable):
+        # Without a key, this is the call's last attempt, and so the effect that the saga has dealt with. Of several
+        # attempts with a key, one may have landed after the undo.
         return tool.repeatable
     # The undo has found nothing, has failed or is under way. A step that the saga keeps has no undo.
     return step.compensation is not CompensationStatus.NONE

@@ -1,15 +1,16 @@
 """The rules for a saga's residuals: which undos are due, which decisions are admitted, and what the saga's state is.
 
-A step needs an operator if it may be in effect and no further undo is scheduled, as after a conflict. Nothing here
-waits or sends anything: ``settle.py`` acts on the answers.
+A step needs an operator if it may be in effect and no further undo is scheduled, as after a conflict. But if
+its call may still be running, the saga first awaits that: its result may show what to undo. Nothing here waits or sends
+anything: ``settle.py`` acts on the answers.
 """
 
 from collections.abc import Sequence
 
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.execution.undo_order import rollback_state, waiting_undos
+from countermand.saga.execution.undo_order import residuals_of, rollback_state, waiting_undos
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
-from countermand.saga.model.reports import LASTING, CompensationStatus, SagaState
+from countermand.saga.model.reports import LASTING, CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import CallOutcome, EffectKind
 
 NEED_A_REASON = {ResidualAction.DONE_BY_HAND, ResidualAction.GIVE_UP, ResidualAction.ACCEPT}
@@ -22,12 +23,14 @@ class Residuals:
         steps: In order. The list is shared with whoever runs their undos.
         final_state: The saga's state once no residual is left.
         is_revoked: Whether the saga had committed. Its irreversible steps are then expected to remain.
+        running: The steps whose calls were cut off from the saga, and may still return.
     """
 
     def __init__(self, steps: list[SagaStep], final_state: SagaState, *, is_revoked: bool) -> None:
         self.steps = steps
         self.final_state = final_state
         self.is_revoked = is_revoked
+        self.running: list[SagaStep] = []
 
     @property
     def held(self) -> list[SagaStep]:
@@ -40,9 +43,29 @@ class Residuals:
         return [step for step in self.held if not step.undo.is_left]
 
     @property
+    def needing_operator(self) -> list[SagaStep]:
+        """The unresolved steps that nothing but a decision will move on."""
+        return [step for step in self.unresolved if step.needs_operator and not self._awaits_call(step)]
+
+    def _awaits_call(self, step: SagaStep) -> bool:
+        """Whether a step's undo has failed without the call's result, which may yet come."""
+        has_failed = step.undo.status is CompensationStatus.FAILED and not step.undo.holds_saga
+        return step in self.running and has_failed and not step.undo.is_left
+
+    def unless_awaiting(self, state: SagaState) -> SagaState:
+        """Correct the state of a rollback, whose rules know nothing of calls that may still return."""
+        only_awaits = any(map(self._awaits_call, self.held)) and not self.needing_operator
+        return SagaState.COMPENSATING if only_awaits else state
+
+    def described(self) -> tuple[Residual, ...]:
+        """The residuals as a report shows them."""
+        awaited = {step.no for step in self.held if self._awaits_call(step)}
+        return tuple(_awaiting(each) if each.step_no in awaited else each for each in residuals_of(self.steps))
+
+    @property
     def state(self) -> SagaState:
         """The saga's state, as its steps and the operators' decisions make it now."""
-        state = rollback_state(self.steps, revoked=self.is_revoked)
+        state = self.unless_awaiting(rollback_state(self.steps, revoked=self.is_revoked))
         if self.held and not self.unresolved:
             # Operators have left all that remains. That takes nothing from a saga whose effects stay anyway.
             return self.final_state if self.final_state in LASTING else SagaState.PARTLY_COMPENSATED
@@ -173,6 +196,11 @@ class Residuals:
         for step in objecting:
             step.undo.withdraw_objection()
         return objecting
+
+
+def _awaiting(residual: Residual) -> Residual:
+    message = f"{residual.tool} may still be running, and is undone when it returns"
+    return residual.model_copy(update={"status": ResidualStatus.WAITING, "message": message})
 
 
 def _why_no_conflict(step: SagaStep, *, overwrites: bool) -> str | None:

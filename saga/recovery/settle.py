@@ -14,6 +14,7 @@ It seals the ledger after each change, so the record and the audit log never wai
 
 import asyncio
 from datetime import timedelta
+from typing import override
 
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
@@ -28,7 +29,7 @@ from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.rollback import roll_back, undo_all_steps
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import probe_pivot, recheck_undo, undo_step
-from countermand.saga.execution.undo_order import residuals_of, waiting_undos
+from countermand.saga.execution.undo_order import waiting_undos
 from countermand.saga.history.extract import DECIDE, REOPEN
 from countermand.saga.history.load import RESIDUALS_REPORT
 from countermand.saga.history.runs import APPLICATION_SAGA
@@ -49,7 +50,7 @@ from countermand.saga.model.reports import (
     can_go_forward,
 )
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import ProbeAnswer
+from countermand.saga.model.types import CallOutcome, ProbeAnswer
 from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
 from countermand.saga.recovery.alerts import SLOW, SLOW_AFTER, alert_needs_attention, alert_slow_rollback, tell_session
 from countermand.saga.recovery.residuals import Residuals
@@ -74,6 +75,21 @@ class _NotCarriedOut(Exception):
     """A decision has changed nothing, so its step needs another one. The message says why."""
 
 
+class _SegmentLedger(SagaLedger):
+    """The ledger of a later segment. Its rollback does not end while it awaits a call."""
+
+    def __init__(self, start: Handover, steps: list[SagaStep]) -> None:
+        super().__init__(start.saga_id, steps, start.options, start.owner)
+        self.started = start.started or self.started
+        if start.cause is not None:
+            self.fail(start.cause)
+        self.residuals = Residuals(steps, start.final_state or self.state_once_undone, is_revoked=start.is_revoked)
+
+    @override
+    def enter(self, state: SagaState) -> None:
+        super().enter(self.residuals.unless_awaiting(state))
+
+
 @workflow.defn(name=SETTLE_TYPE)
 class SettleSaga:
     """One segment of a saga's ledger. It ends when every residual is gone, or an operator has decided to leave it."""
@@ -82,13 +98,9 @@ class SettleSaga:
     def __init__(self, start: Handover) -> None:
         self._start = start
         self._steps = [SagaStep.of(step, served_tools()) for step in start.steps]
-        self._ledger = SagaLedger(start.saga_id, self._steps, start.options, start.owner)
+        self._ledger = _SegmentLedger(start, self._steps)
+        self._residuals = self._ledger.residuals
         CompletionHandler(self._ledger).register()
-        self._ledger.started = start.started or self._ledger.started
-        if start.cause is not None:
-            self._ledger.fail(start.cause)
-        final_state = start.final_state or self._ledger.state_once_undone
-        self._residuals = Residuals(self._steps, final_state, is_revoked=start.is_revoked)
 
         self._first_report: SagaReport | None = None
         self._is_sealed = True
@@ -125,8 +137,10 @@ class SettleSaga:
             await self._begin_rollback(self._start.why)
         self._first_report = self._saga_report()
         alerting = asyncio.create_task(self._alert_if_slow())
+        awaiting = asyncio.create_task(self._await_running_calls())
         await self._resolve_all()
         alerting.cancel()
+        awaiting.cancel()
 
     async def _begin_rollback(self, why: RecoveryTrigger | RevocationTrigger) -> None:
         """Undo what can be undone at once, under the same idempotency keys as the saga itself would have."""
@@ -136,6 +150,7 @@ class SettleSaga:
             journal.record_recovery(why.closed_as, why.found)
             journal.record_recovered_steps(self._steps)
             await self._resend_calls_in_doubt()
+            self._residuals.running = list(filter(_may_return_what_to_undo, self._steps))
             await roll_back(self._ledger, keeps_calls=lambda: False)
         else:
             self._record_revocation(why)
@@ -156,6 +171,12 @@ class SettleSaga:
             # Without its arguments, a call can't be resent.
             if step.in_doubt and recorded.started and recorded.left_out is None:
                 await ForwardRecovery(self._ledger, step).take_over(recorded.started)
+
+    async def _await_running_calls(self) -> None:
+        """Give the calls that were cut off their time. One that returns reopens its step (``late_results.py``)."""
+        if running := self._residuals.running:
+            await workflow.sleep(max(step.tool.timeout for step in running), summary="calls may still be running")
+            running.clear()
 
     def _record_revocation(self, why: RevocationTrigger) -> None:
         """Record in the audit log who revokes the saga. A job may have two people: its requester, and its confirmer."""
@@ -253,7 +274,7 @@ class SettleSaga:
 
     def _not_yet_escalated(self) -> list[SagaStep]:
         """The steps that need an operator, and have no audit entry for that yet."""
-        return [step for step in self._residuals.unresolved if step.needs_operator and step not in self._escalated]
+        return [step for step in self._residuals.needing_operator if step not in self._escalated]
 
     def _record_escalations(self) -> list[SagaStep]:
         """Add an audit entry for each step that newly needs an operator, and return those steps."""
@@ -474,7 +495,7 @@ class SettleSaga:
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
-            residuals=residuals_of(self._steps),
+            residuals=self._residuals.described(),
             pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
         )
@@ -488,6 +509,11 @@ async def _reopen_later(step: RecordedStep) -> None:
         id=f"{LATE}{step.call.step_id}/{workflow.uuid4().hex}",
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
     )
+
+
+def _may_return_what_to_undo(step: SagaStep) -> bool:
+    """Whether a call's code may still be running, and its undo would make use of its result."""
+    return step.forward.has_lost_attempt and step.forward.outcome is CallOutcome.UNKNOWN and not step.tool.repeatable
 
 
 def _was_reset() -> bool:

@@ -15,6 +15,7 @@ If the process has died, any other process runs the undo, as ``ToolActivities.re
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import get_type_hints, override
@@ -23,18 +24,28 @@ from pydantic import BaseModel
 from temporalio import activity, workflow
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError
+from temporalio.service import RPCError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 
 from countermand.saga.client.loop_bridge import CallerJob, WaitingCaller
 from countermand.saga.execution.activities import activities_of, run_step
-from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED, STEP_ID, UNAVAILABLE, StepInput
+from countermand.saga.execution.activity_context import heartbeats
+from countermand.saga.model.activity_inputs import (
+    NOT_CALLED,
+    NOT_LOST,
+    REFUSED,
+    STEP_ID,
+    UNAVAILABLE,
+    StepInput,
+    StepOutput,
+)
 from countermand.saga.model.errors import NotCalled, NotStarted, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, runs_on_worker
 from countermand.saga.model.types import StepContext
-from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, threads_of_attempt
+from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, report_late, threads_of_attempt
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.tools.adapters.call_context import (
     CapturedCallContext,
@@ -202,16 +213,16 @@ class ToolActivities:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.listed: UndoContextKeys = ()
         self.pipeline = AttemptPipeline()
-        # By saga, and then by request and ``StepInput.sending``: the activities that have finished without a cancel.
-        # Their outcomes outlast their callers, because an outage of Temporal also ends a served run.
-        self._finished: dict[str, dict[tuple[str | None, int], asyncio.Task[object]]] = {}
+        # By saga, and then by request and ``StepInput.sending``: the attempts that have begun. They outlast their
+        # activities and their callers, because an outage of Temporal ends an activity, and also a served run.
+        self._calls: dict[str, dict[tuple[str | None, int], asyncio.Task[StepOutput]]] = {}
 
     def add_call(self, saga_id: str, request_id: str, dispatcher: AttemptDispatcher) -> None:
         """Route a request's activities to its dispatcher, and keep what the call's undo needs from this process."""
         self.dispatchers[request_id] = dispatcher
         self.used.setdefault(saga_id, {})[dispatcher.tool.name] = dispatcher.tool
         self.contexts.setdefault(saga_id, {})[request_id] = dispatcher.context
-        self._finished.setdefault(saga_id, {})
+        self._calls.setdefault(saga_id, {})
 
     def remove_call(self, request_id: str) -> None:
         """Stop routing a request's activities. What its undo needs stays until ``drop_saga``."""
@@ -221,7 +232,7 @@ class ToolActivities:
         """Drop the tools and contexts that were kept for a saga's undos."""
         self.used.pop(saga_id, None)
         self.contexts.pop(saga_id, None)
-        self._finished.pop(saga_id, None)
+        self._calls.pop(saga_id, None)
 
     def find(self, name: str) -> ToolSpec | None:
         """Find a tool by the name in a step, for the saga whose workflow or activity is running, if there is one."""
@@ -239,26 +250,27 @@ class ToolActivities:
         if not _is_call():
             return await self.recorded(given)
         step = _step_in(given)
-        finished = self._finished.get(step.call.saga_id, {})
-        previous = finished.get((step.call.request, step.sending - 1))
+        calls = self._calls.get(step.call.saga_id, {})
+        previous = calls.get((step.call.request, step.sending - 1))
         if step.if_lost and previous is not None:
             # The call was made, and Temporal has not received its result or its error.
-            return previous.result()
+            return await _outcome_of_lost(previous)
         dispatcher = self._accept(step)
         self.enter_application()
 
         call = asyncio.create_task(run_step(step, dispatcher.checked_tool, self.pipeline))
-        try:
-            await asyncio.wait([call])
-        except asyncio.CancelledError:
-            reason = activity.cancellation_details()
-            is_cancelled_by_saga = reason is not None and reason.cancel_requested
-            # Code that has begun runs on anyway. So we wait for its result, which tells the rollback what to undo.
-            if not (is_cancelled_by_saga and dispatcher.is_running):
-                call.cancel()
-            return await call
-        finished[step.call.request, step.sending] = call
-        return call.result()
+        calls[step.call.request, step.sending] = call
+        output = await _outcome_despite_cancel(call, dispatcher)
+        tool = dispatcher.tool
+        if output.result is None or output.failure or tool.repeatable:
+            return output
+
+        # Without a key, only this attempt can tell what it has done. A saga that was terminated has answered its
+        # caller at once, but this activity would learn of that only from its next heartbeat.
+        has_caller_left = step.call.request not in self.dispatchers
+        if _is_given_up() or (has_caller_left and await _has_closed(step.call.saga_id)):
+            await report_late(activity.client(), LateResult(tool=tool.name, call=step.call, result=output.result))
+        return output
 
     def _accept(self, step: StepInput) -> AttemptDispatcher:
         """Return the running activity's dispatcher, or fail the activity if it must not make the call."""
@@ -269,7 +281,7 @@ class ToolActivities:
         if dispatcher is None and not step.if_lost:
             raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
         if dispatcher is None or not dispatcher.receive(step):
-            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
+            raise _may_have_been_made()
         return dispatcher
 
     @activity.defn(dynamic=True)
@@ -366,6 +378,47 @@ class _ResultBackupInbound(ActivityInboundInterceptor):
         if tool.undo and not can_be_found_again:
             dispatcher.backup_result = LateResult(tool=tool.name, call=call, result=output.result)
         return output
+
+
+async def _outcome_despite_cancel(call: asyncio.Task[StepOutput], dispatcher: AttemptDispatcher) -> StepOutput:
+    """Wait for an attempt. Code that has begun runs on anyway, so a cancel ends it only if nobody needs its result."""
+    try:
+        await asyncio.wait([call])
+    except asyncio.CancelledError:
+        reason = activity.cancellation_details()
+        is_cancelled_by_saga = reason is not None and reason.cancel_requested
+        needs_result = is_cancelled_by_saga or (_is_given_up() and not dispatcher.tool.repeatable)
+        if not (needs_result and dispatcher.is_running):
+            call.cancel()
+    return await call
+
+
+def _is_given_up() -> bool:
+    """Whether Temporal no longer takes the running activity's result, as after an outage."""
+    reason = activity.cancellation_details()
+    return reason is not None and (reason.not_found or reason.timed_out)
+
+
+async def _has_closed(saga_id: str) -> bool:
+    with suppress(RPCError):
+        return (await activity.client().get_workflow_handle(saga_id).describe()).close_time is not None
+    return False
+
+
+async def _outcome_of_lost(call: asyncio.Task[StepOutput]) -> StepOutput:
+    """Wait for the attempt of an activity that Temporal has given up. A rollback needs its result too."""
+    async with heartbeats():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([call])
+        if not activity.is_worker_shutdown():
+            await asyncio.wait([call])
+    if not call.done() or call.cancelled():
+        raise _may_have_been_made()
+    return call.result()
+
+
+def _may_have_been_made() -> ApplicationError:
+    return ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
 
 
 def _is_call() -> bool:
