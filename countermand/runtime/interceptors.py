@@ -20,8 +20,10 @@ from temporalio.worker import (
     Interceptor,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
+    WorkflowOutboundInterceptor,
 )
 
+from countermand.saga.history.restore_markers import RESTORED, RestoreNotice
 from countermand.saga.model.workflow_helpers import workflow_logger
 
 _INTERVAL = 0.5
@@ -161,3 +163,19 @@ class _EmptySignalAndUpdateInbound(WorkflowInboundInterceptor):
         if input.update.startswith(_OUR_PREFIX) and not input.args:
             raise ApplicationError(f"the update {input.update} needs an argument")
         return await super().handle_update_handler(input)
+
+
+class RestoreListener(Interceptor):
+    """Has every workflow take note of a restore, also one that has yet to begin its saga."""
+
+    @override
+    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
+        return _RestoreInbound
+
+
+class _RestoreInbound(WorkflowInboundInterceptor):
+    @override
+    def init(self, outbound: WorkflowOutboundInterceptor) -> None:
+        super().init(outbound)
+        # A handler that is set any later would get a waiting signal only after the saga's first call.
+        workflow.set_signal_handler(RESTORED, RestoreNotice())

@@ -30,6 +30,7 @@ from countermand.payloads.converter import data_converter
 from countermand.runtime.interceptors import (
     BlockedLoopWatchdog,
     EmptySignalAndUpdateFilter,
+    RestoreListener,
 )
 from countermand.runtime.safe_replays import replay_safe_runner
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
@@ -205,6 +206,7 @@ class CountermandPlugin(SimplePlugin):
             interceptors=[
                 ToolsetInterceptor(served),
                 EmptySignalAndUpdateFilter(),
+                RestoreListener(),
                 self._watchdog,
                 *services,
                 ActivityErrorMasker(),

@@ -3,10 +3,14 @@
 A saga that was open in a backup may have made more calls since, or committed, and no history shows that. Undoing the
 steps that the backup knows could refund an order that was shipped. So a restore terminates such a saga, and holds
 its steps as residuals, which only an operator resolves.
+
+A workflow of the user's own may have begun its saga only after the backup. Nothing shows which workflows have a saga
+ahead of them. So a restore signals each that was busy, and that holds its saga if it comes to one.
 """
 
-from typing import NoReturn
+from typing import NoReturn, cast
 
+from temporalio import workflow
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.saga.history.load import load
@@ -15,13 +19,16 @@ from countermand.saga.ledger.saga import AFTER_BACKUP_NAME
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import UndoRecheck
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import StepId
+from countermand.saga.model.ids import SagaName, StepId
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, Principal, StepContext
 
 STOPPED = "it was running in a backup that was restored"
 """The reason with which a restore terminates a workflow."""
+
+RESTORED = "countermand.restored"
+"""The signal to a workflow that was busy in a backup, and had no open saga."""
 
 _LAST = 999
 """The step number of ``AFTER_BACKUP``, higher than that of any real step."""
@@ -42,13 +49,31 @@ AFTER_BACKUP = ToolSpec(
 """A placeholder tool. Each held saga gets a step of it in doubt, so undoing its known steps can't end the rollback."""
 
 
-def after_backup(like: StepContext) -> RecordedStep:
-    """Build the placeholder step for whatever the saga of the call ``like`` did after the backup."""
+class RestoreNotice:
+    """The handler of the signal ``RESTORED``, which the plugin gives every workflow."""
+
+    def __init__(self) -> None:
+        self.is_received = False
+
+    def __call__(self, _reason: str) -> None:
+        """Remember the signal."""
+        self.is_received = True
+
+
+def is_restored() -> bool:
+    """From a workflow, whether it repeats what it may have done before a backup was restored."""
+    notice = cast("object", workflow.get_signal_handler(RESTORED))
+    return isinstance(notice, RestoreNotice) and notice.is_received
+
+
+def after_backup(saga: SagaName, principal: Principal, like: StepContext | None = None) -> RecordedStep:
+    """Build the placeholder step for whatever a saga did after the backup. ``like`` is one of its calls, if any."""
+    like = like or StepContext(saga_id=saga.saga_id, step_no=_LAST, key=saga.saga_id, principal=principal)
     call = StepContext(
-        saga_id=like.saga_id,
-        execution=like.execution,
+        saga_id=saga.saga_id,
+        execution=saga.execution,
         step_no=_LAST,
-        key=call_key_of(StepId(like.saga_id, like.execution, _LAST)),
+        key=call_key_of(StepId(*saga, _LAST)),
         principal=like.principal,
         session=like.session,
         rule=like.rule,

@@ -16,6 +16,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
@@ -26,7 +27,7 @@ from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.extract import sealed
 from countermand.saga.history.load import all_steps, read_ledger
 from countermand.saga.history.release_0_6 import TYPES_OF_0_6
-from countermand.saga.history.restore_markers import STOPPED, after_backup, held_for_operator
+from countermand.saga.history.restore_markers import RESTORED, STOPPED, after_backup, held_for_operator
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, read_closed_since, read_execution
 from countermand.saga.history.segments import Segments, locate, locate_by_run
 from countermand.saga.history.temporal_queries import (
@@ -44,11 +45,12 @@ from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
 from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, SETTLE_TYPE, SagaName, saga_id_of
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.types import CallOutcome, FrozenModel, SagaOptions, StepContext
+from countermand.saga.model.types import CallOutcome, FrozenModel, SagaOptions
 from countermand.saga.records.reservations import LimitReservation
 from countermand.saga.records.store import append_closed, records_of
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
 from countermand.saga.recovery.send import start_segment
+from countermand.saga.recovery.stuck import WORKFLOW_TYPES
 from countermand.saga.recovery.terminated_saga import needs_recovery
 
 _RUNNING = WorkflowExecutionStatus.RUNNING
@@ -146,6 +148,7 @@ async def hold_everything(client: Client) -> PostRestoreReport:
         await bounded_gather(partial(_stop, client), to_stop)
 
         if not (starters or to_hold or to_stop):
+            await bounded_gather(partial(_notify, client), filter(_is_busy, await _users_workflows(client)))
             return PostRestoreReport(sagas=tuple(sorted(held.values())), stopped=tuple(sorted(stopped)))
         held |= {name: saga.id for name, saga in to_hold.items()}
         stopped.update(starters)
@@ -155,7 +158,35 @@ async def _unfinished_workflows(client: Client) -> list[WorkflowExecutionDescrip
     """Describe the workflows that are under way, and the closed workflows whose saga may not have ended."""
     listed = {run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")}
     described = await bounded_gather(partial(describe_workflow, client), listed)
-    return [run for run in described if run]
+    users = await _users_workflows(client)
+    recorded = await bounded_gather(partial(_has_only_record, client), users)
+    return [*filter(None, described), *compress(users, recorded)]
+
+
+async def _users_workflows(client: Client) -> list[WorkflowExecutionDescription]:
+    """Describe the running workflows of the user's own types."""
+    query = f"ExecutionStatus = 'Running' AND WorkflowType NOT IN {(*WORKFLOW_TYPES, *TYPES_OF_0_6)}"
+    listed = [run.id async for run in client.list_workflows(query)]
+    return [*filter(None, await bounded_gather(partial(describe_workflow, client), listed))]
+
+
+async def _has_only_record(client: Client, run: WorkflowExecution) -> bool:
+    """Whether a workflow has yet to begin a saga of which a newer database has the record."""
+    if SAGA_STATE in run.typed_search_attributes:
+        return False
+    record = await read_closed(client, run.id, await read_execution(client, run.id, run.run_id))
+    return record is not None and record.options.visibility
+
+
+def _is_busy(run: WorkflowExecutionDescription) -> bool:
+    """Whether a workflow goes on without a new message. A timer that is due by now has given it a task."""
+    now = run.raw_description
+    pending = (now.pending_activities, now.pending_children, now.pending_nexus_operations)
+    return now.HasField("pending_workflow_task") or any(pending)
+
+
+async def _notify(client: Client, run: WorkflowExecution) -> None:
+    await if_found(client.get_workflow_handle(run.id, run_id=run.run_id).signal(RESTORED, STOPPED))
 
 
 def _those_that_may_act(runs: Collection[WorkflowExecutionDescription]) -> list[WorkflowExecutionDescription]:
@@ -171,9 +202,8 @@ def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str
     if run.status is not _RUNNING:
         return False
     if run.workflow_type == "ChatSession" and run.id not in sessions_in_saga:
-        now = run.raw_description
         # The conversation is running a turn, or has a message that no worker has handled yet.
-        return bool(now.pending_activities or now.HasField("pending_workflow_task"))
+        return _is_busy(run)
     # A workflow whose saga has ended only has its audit entries left to write.
     return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
 
@@ -201,13 +231,7 @@ async def _hold(client: Client, segments: Segments) -> None:
         # Only Temporal was restored, or from an older backup than the database.
         saga = apply(saga, sealed(closed, closed.decided))
 
-    if saga.steps:
-        first_call = saga.steps[0].call
-    else:
-        # The saga had made no call in the backup, but may have since. The placeholder needs only its ids and its owner.
-        saga_id, execution = segments.name
-        first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=saga.principal)
-    placeholder = after_backup(first_call)
+    placeholder = after_backup(segments.name, saga.principal, saga.steps[0].call if saga.steps else None)
     steps = {step.name: held_for_operator(step) for step in (*saga.steps, placeholder)}
     # A committed saga has released its locks. Its revocation has them again only once its first undo has begun.
     if not saga.is_revoked or any(step.undo_no for step in saga.steps):

@@ -14,6 +14,9 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
 from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.restore_markers import after_backup, is_restored
+from countermand.saga.history.temporal_queries import SAGA_STATE, publish_state
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import OPTIONS
@@ -22,7 +25,7 @@ from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport,
 from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaOptions
-from countermand.saga.model.workflow_helpers import workflow_logger
+from countermand.saga.model.workflow_helpers import next_segment, workflow_logger
 from countermand.saga.policy.calls import AdmittedCall, ApprovalOutcome, CallOrigin
 from countermand.saga.policy.guard import PolicyGuard
 from countermand.saga.policy.limits import SessionPolicyState
@@ -132,10 +135,25 @@ async def workflow_saga(
     executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = PolicyGuard(executor, policy or Policy(), served_tools(), SessionPolicyState())
     async with commit_or_roll_back(guard):
+        # The executor publishes the state only if there is none. But a run inherits that of the run before it.
+        inherited = workflow.info().typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
+        if inherited != SagaState.OPEN and workflow.patched("a new saga is open"):
+            publish_state(executor.options, SagaState.OPEN, principal)
         if options is not None:
             workflow.upsert_memo({OPTIONS: options})
         guard.check_policy()
+        if is_restored():
+            await _hold(executor)
         yield WorkflowSaga(guard, principal)
+
+
+async def _hold(saga: SagaExecutor) -> None:
+    """End a saga before its first call, with a step in doubt for what it may have done before a restore."""
+    placeholder = SagaStep.of(after_backup(next_segment().saga, saga.principal), served_tools())
+    saga.steps.append(placeholder)
+    saga.journal.record_recovered_steps([placeholder])
+    message = "a backup was restored in which it had not begun: what it did afterwards is unknown"
+    await saga.rollback(RollbackCause(kind=CauseKind.RESTORED, message=message))
 
 
 def _serve_status(report: Callable[[], SagaReport]) -> None:

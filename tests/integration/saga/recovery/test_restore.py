@@ -1,12 +1,15 @@
 """What was under way in a backup is held. A namespace whose worker has stopped stands for the backup."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
+from temporalio import workflow
 from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.common import RawValue
+from temporalio.worker import Worker
 
 from countermand import CountermandError, SagaState
 from countermand.agents.batch.amendments import BatchConflict
@@ -136,6 +139,41 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
         assert (await read_saga(env.client, saga_id)).state is SagaState.NEEDS_ATTENTION
         assert (await sweep(env.client, SweepInput())).recovered == ()
         assert await active_kinds(env) == ["reservation"]
+
+
+@workflow.defn(sandboxed=False)
+class Dormant:
+    """Has no saga, and takes any signal."""
+
+    def __init__(self) -> None:
+        self.signals: list[str] = []
+
+    @workflow.run
+    async def run(self) -> list[str]:
+        await workflow.wait_condition(lambda: bool(self.signals))
+        return self.signals
+
+    @workflow.signal(dynamic=True)
+    def receive(self, name: str, _args: Sequence[RawValue]) -> None:
+        self.signals.append(name)
+
+
+async def test_a_saga_that_had_not_begun_in_the_backup_makes_no_call(env: DemoEnv) -> None:
+    order = await env.start_plan(*ORDER_PLAN[:AUTHORIZE])
+    other = await env.client.start_workflow(Dormant.run, id="dormant", task_queue=f"{env.task_queue}-other")
+
+    await hold_everything(env.client)
+
+    async with build_worker(env.client, task_queue=env.task_queue):
+        report = await order.result()
+        assert (report.state, await env.world.operations()) == (SagaState.NEEDS_ATTENTION, [])
+        assert [residual.step_no for residual in (await read_saga(env.client, order.id)).residuals] == [REST]
+        assert await settle(env, order.id, REST, ResidualAction.DONE_BY_HAND) is SagaState.COMPENSATED
+        assert (await env.run_plan(*ORDER_PLAN[:RESERVE])).state is SagaState.COMMITTED
+    async with Worker(env.client, task_queue=f"{env.task_queue}-other", workflows=[Dormant]):
+        await other.signal("wake")
+        assert await other.result() == ["wake"]
+    await env.replay()
 
 
 async def test_a_revocation_job_does_not_continue(env: DemoEnv) -> None:

@@ -17,7 +17,9 @@ from countermand import Call, Countermand, SagaRolledBack, SagaState, ToolRefuse
 from countermand.operations import revoke
 from countermand.saga import workflow_saga
 from countermand.saga.recovery.janitor import SweepInput, sweep
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
+from tests.support.sagas.segments import rolled_back
 
 RESERVED: dict[str, str] = {}
 KEYS: list[str] = []
@@ -53,7 +55,7 @@ class RetriedOrder:
         if workflow.info().attempt < len(attempts):
             raise ApplicationError("the confirmation can't be written")
         if "again" in words:
-            workflow.continue_as_new(["lamp"])
+            workflow.continue_as_new(["desk hang" if "stall" in words else "lamp"])
         return results
 
     async def _order(self, words: list[str]) -> list[str]:
@@ -132,6 +134,21 @@ async def test_a_continuation_and_a_reused_id_are_new_sagas(shop: Countermand) -
     await (await start(shop, "", "lamp", id=order.id)).result()
 
     assert [*RESERVED.values()] == ["lamp", "again", "lamp", "lamp"]
+
+
+async def test_a_continuation_does_not_inherit_the_commit_of_the_run_before_it(shop: Countermand) -> None:
+    order = await start(shop, "stall again")
+
+    async def has_desk() -> bool:
+        return "desk" in RESERVED.values()
+
+    await until(has_desk)
+    await order.terminate()
+
+    assert await recover(await shop.client(), order.id)
+
+    assert (await rolled_back(await shop.client(), order.id)).state is SagaState.COMPENSATED
+    assert [*RESERVED.values()] == ["stall", "again"]
 
 
 async def test_a_retry_waits_for_the_rollback_of_an_attempt_that_has_timed_out(shop: Countermand) -> None:
