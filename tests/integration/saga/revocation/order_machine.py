@@ -37,6 +37,7 @@ class OrderMachine(RuleBasedStateMachine):
         self._figures = figures
         self._principal = Principal(user=uuid.uuid4().hex)
         self._expected: dict[str, Order] = {}
+        self._lamps_before: dict[str, int] = {}
         self._committed: dict[str, Purchase] = {}
 
     @initialize(pays_later=st.booleans())
@@ -69,6 +70,18 @@ class OrderMachine(RuleBasedStateMachine):
             self._expect_undo(purchase, self._sagas.report(saga.id).state, if_shipped="needs_attention")
         else:
             self._committed[saga.id] = purchase
+
+    @rule(lamps=st.integers(0, 2), stages=_STAGES)
+    def order_from_cart(self, lamps: int, stages: int) -> None:
+        """The checkout empties the cart that an earlier step of its saga has changed."""
+        number = uuid.uuid4().hex
+        self._shop.lamps_in_carts[number] = self._lamps_before[number] = lamps
+        self._expected[number] = Order(paid=1)
+        with self._sagas.transaction(principal=self._principal) as saga:
+            self._shop.fill(number)
+            self._shop.check_out(number)
+        self._committed[saga.id] = Purchase(number, places=True, pays=True)
+        self._advance(number, stages)
 
     @rule()
     def check_out_late(self) -> None:
@@ -123,6 +136,8 @@ class OrderMachine(RuleBasedStateMachine):
     @invariant()
     def shop_is_as_expected(self) -> None:
         assert {number: self._shop.orders[number] for number in self._expected} == self._expected
+        for number, lamps in self._lamps_before.items():
+            assert self._shop.lamps_in_carts[number] == (lamps if self._expected[number].status == "cancelled" else 0)
 
     def _picked(self, pick: int) -> str:
         return [*self._committed][pick % len(self._committed)]

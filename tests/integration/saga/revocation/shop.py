@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal
 
-from countermand import Call, compensable
+from countermand import Call, compensable, restorable
 
 _DELAY = 0.3
 """Seconds until an unanswered checkout lands."""
@@ -34,11 +34,14 @@ class Shop:
         failing_reads: How many of the next questions get no answer.
         pay: Pays in the order's saga, and relies on that order's ``undoable``.
         pay_later: Pays in another saga, and so has to ask for itself.
+        fill: Puts one lamp into a cart.
+        check_out: Orders a cart's lamps, and pays for them. Its undo puts them back.
         check_out_unanswered: Gets no response. Its order is placed late, and ships at once.
     """
 
     def __init__(self) -> None:
         self.orders: dict[str, Order] = {}
+        self.lamps_in_carts: dict[str, int] = {}
         self.failing_reads = 0
         self._in_transit: dict[str, float] = {}
 
@@ -57,6 +60,22 @@ class Shop:
             """Pay for an earlier order."""
             self.orders[number].paid += 1
 
+        @restorable(
+            read=lambda call: self.lamps_in_carts[call.args["number"]],
+            write=lambda call: self.lamps_in_carts.update({call.args["number"]: call.value}),
+            sets=lambda _: 1,
+            locks="cart:{args.number}",
+        )
+        def fill(number: str) -> None:
+            """Have one lamp in a cart."""
+            self.lamps_in_carts[number] = 1
+
+        @compensable(undo=self._refill, undo_by="id", undoable=self._has_not_shipped, locks="cart:{args.number}")
+        def check_out(number: str) -> None:
+            """Turn a cart into a paid order."""
+            self.orders[number] = Order(paid=1)
+            self.lamps_in_carts[number] = 0
+
         @compensable(
             undo=self._cancel,
             undoable=self._has_not_shipped,
@@ -71,6 +90,8 @@ class Shop:
             raise TimeoutError
 
         self.check_out_unanswered = check_out_unanswered
+        self.fill = fill
+        self.check_out = check_out
         self.place = place
         self.pay = pay
         self.pay_later = pay_later
@@ -89,6 +110,10 @@ class Shop:
 
     def _cancel(self, call: Call) -> None:
         self.orders[call.args["number"]].status = "cancelled"
+
+    def _refill(self, call: Call) -> None:
+        self.orders[call.args["number"]] = Order("cancelled")
+        self.lamps_in_carts[call.args["number"]] = 1
 
     def _refund(self, call: Call) -> None:
         self.orders[call.args["number"]].paid -= 1

@@ -31,7 +31,7 @@ def test_a_store_equals_its_twin_that_never_saw_the_revoked_sagas(tmp_path: Path
 def test_a_shipped_order_stays_paid_and_any_other_is_undone(tmp_path: Path, *, full: bool) -> None:
     shop = Shop()
     figures = Counter[str]()
-    tools = (shop.place, shop.pay, shop.pay_later, shop.check_out_unanswered)
+    tools = (shop.place, shop.pay, shop.pay_later, shop.fill, shop.check_out, shop.check_out_unanswered)
     with Countermand(*tools, settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as sagas:
 
         @seed(0)
