@@ -359,10 +359,12 @@ class ForwardRecovery:
         may_be_under_way = finding is ProbeFinding.CANNOT_TELL and self._tool.is_restorable and may_be_hidden
         if may_have_effect and may_be_under_way and workflow.patched("an update may be under way"):
             finding = ProbeFinding.UNAVAILABLE
+        is_found_bare = finding is ProbeFinding.EFFECT and self._step.forward.result is None and not self._step.polling
         evidence = RecoveryEvidence(
             finding=finding,
             may_have_effect=may_have_effect,
             may_be_hidden=may_be_hidden,
+            lacks_result=is_found_bare and workflow.patched("a key fetches the result that a probe lacks"),
             has_key=self._tool.repeatable,
             is_key_old=workflow.now() > self._key_expires,
             resumes=self._tool.resumes,

@@ -4,7 +4,8 @@ The first row that fits decides::
 
     evidence                                                   action
     no attempt can have had an effect                          resend
-    the probe finds the call's effect                          adopt that as the call's result
+    the probe finds the effect but no result, and keys work    resend: the provider repeats its response
+    it finds the call's effect                                 adopt that as the call's result
     it fails or finds a part, and the key may have expired     wait
     no probe can tell, and the key may have expired            give up: the step is in doubt
     the provider takes keys, or the call only reads            resend
@@ -52,6 +53,7 @@ class RecoveryEvidence:
         finding: What its probe says.
         may_have_effect: Some attempt was not certainly without an effect.
         may_be_hidden: When the probe began, an attempt could still run, land, or be missing from the lookup.
+        lacks_result: The probe has found the effect, but nothing that could stand for the call's result.
         has_key: A resend has no second effect.
         is_key_old: The provider may have forgotten that key.
         resumes: A resend adds only what is missing.
@@ -62,6 +64,7 @@ class RecoveryEvidence:
     finding: ProbeFinding
     may_have_effect: bool = True
     may_be_hidden: bool = True
+    lacks_result: bool = False
     has_key: bool = False
     is_key_old: bool = False
     resumes: bool = False
@@ -78,9 +81,11 @@ def decide(evidence: RecoveryEvidence) -> RecoveryAction:
     """Apply the table at the top of this module."""
     if evidence.proves_absence:
         return RecoveryAction.RESEND if evidence.has_attempts_left else RecoveryAction.GIVE_UP
+    can_resend = evidence.has_key and evidence.has_attempts_left
     if evidence.finding is ProbeFinding.EFFECT:
-        return RecoveryAction.ADOPT
-    if evidence.has_key and evidence.has_attempts_left:
+        can_fetch_result = evidence.lacks_result and can_resend and not evidence.is_key_old
+        return RecoveryAction.RESEND if can_fetch_result else RecoveryAction.ADOPT
+    if can_resend:
         return _decide_with_key(evidence)
     return _decide_without_key(evidence)
 

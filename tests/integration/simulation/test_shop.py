@@ -95,6 +95,10 @@ def test_a_later_equal_order_does_not_contradict_an_undo_by_key() -> None:
     assert states(Scenario(declared, sagas)) == [SagaState.COMPENSATED, SagaState.COMMITTED]
 
 
+def test_a_key_fetches_the_result_that_a_probe_lacks() -> None:
+    assert states(Scenario(Declaration(key=True, probe="exists"), (saga("answer lost"),))) == [SagaState.COMMITTED]
+
+
 @pytest.mark.parametrize("fault", ["429", "answer lost"])
 def test_a_cancel_waits_for_a_lagging_lookup_while_it_has_the_lock(fault: WriteFault) -> None:
     sagas = (saga(fault, cancelled_after=2), saga(at=20))

@@ -139,7 +139,8 @@ class Outcome:
         is_partial = any(fault.kind == "half" for fault in order.faults)
         # An undo that may land again would remove the resend's effect.
         cannot_undo_part = declared.irreversible or (declared.relies_on_locks and scenario.undo_faults)
-        if declared.probe is None or (is_partial and cannot_undo_part and not declared.resumes):
+        # True is no result with which a saga could continue.
+        if declared.probe in {None, "exists"} or (is_partial and cannot_undo_part and not declared.resumes):
             return False
         if declared.probe == "key":
             return self._ends_in_time(order)

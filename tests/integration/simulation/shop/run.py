@@ -53,7 +53,7 @@ def _check_further_declaration(first: Outcome) -> None:
         return
     order = replace(saga.orders[0], faults=saga.orders[0].faults[: first.shop.requests[Caller(0, 1)]])
     declaration = Random(scenario.seed).choice(choices)  # noqa: S311 - not a secret
-    skips_baseline = declaration.probe == "key" and scenario.declaration.probe in {"record", "matches"}
+    skips_baseline = declaration.probe == "key" and scenario.declaration.probe in {"exists", "record", "matches"}
     if skips_baseline and scenario.lookup_fault == "hangs":
         # The first run has spent the outage waiting for its baseline, so its call has met fewer faults.
         return

@@ -69,13 +69,16 @@ class Behaviour:
 
 @dataclass(frozen=True)
 class Declaration:
-    """What the tool declares. A ``record`` probe returns the newest equal order, and ``matches`` returns all."""
+    """What the tool declares.
+
+    The probe ``exists`` returns True for an equal order, ``record`` returns the newest one, and ``matches`` all.
+    """
 
     irreversible: bool = False
     key: bool = False
     undo_by_key: bool = False
     undo_by_id: bool = True
-    probe: Literal["record", "matches", "key"] | None = None
+    probe: Literal["exists", "record", "matches", "key"] | None = None
     lands_within: int | None = None
     visible_within: int | None = None
     timeout: int = 20
@@ -153,6 +156,8 @@ def random_scenario(seed: int) -> Scenario:
         keys_first_row=is_bulk and seed % 2 == 0,
     )
     declaration = replace(_declaration(draw, shop), undo_by_id=seed % 3 != 1)
+    if declaration.probe == "record" and not is_bulk and seed % 5 == 2:
+        declaration = replace(declaration, probe="exists")
     starts = (0, *draw.choices((0, 0.3, 2, 8, 40, 200), k=draw.choice((0, 0, 0, 1, 1, 1, 2))))
     lookups_fail_at = draw.choice((0, 0, 1, 12))
     return Scenario(
@@ -222,7 +227,9 @@ def with_one_more(declared: Declaration, shop: Behaviour) -> Iterator[Declaratio
         (declared.key and not declared.irreversible, replace(declared, undo_by_key=True)),
         (not declared.irreversible, replace(declared, undo_by_id=True)),
         (declared.probe is None, replace(declared, probe="record")),
-        (declared.probe != "key" and shop.rows == 1, replace(declared, probe="matches")),
+        (declared.probe is None and shop.rows == 1, replace(declared, probe="exists")),
+        # ``exists`` leaves declined orders out, which the others can't tell from ones whose status has moved on.
+        (declared.probe in {None, "record"} and shop.rows == 1, replace(declared, probe="matches")),
         (True, replace(declared, probe="key")),
     )
     return (more for applies, more in additions if applies and more != declared)

@@ -62,6 +62,8 @@ async def _find(probe: str, rows: int, call: Call) -> object:
         return Matches({order.id: order for order in found})
     if not found:
         return None
+    if probe == "exists":
+        return any(order.status == "paid" for order in found)
     if probe == "key" and found[-1].status == "declined":
         return Failed(reason="declined")
     return found[-1] if found[-1].rows == rows else ProbeResult(ProbeAnswer.INCOMPLETE, found[-1])
