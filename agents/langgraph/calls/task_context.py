@@ -63,7 +63,7 @@ class TaskContext:
     initial_state: Mapping[str, object] = field(default_factory=dict[str, object])
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
-    child_pauses: list[GraphInterrupt] = field(default_factory=list[GraphInterrupt])
+    child_pauses: dict[ChildTaskId, GraphInterrupt] = field(default_factory=dict[ChildTaskId, GraphInterrupt])
     task_rounds: dict[ChildTaskId | None, int] = field(default_factory=dict[ChildTaskId | None, int])
     outer_call_ids: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
     finished: set[str] = field(default_factory=set[str])
@@ -87,7 +87,7 @@ class TaskContext:
         """
         if self.pause is not None:
             raise GraphInterrupt(self.pause)
-        for caught in filter(was_caught, self.child_pauses):
+        for caught in filter(was_caught, self.child_pauses.copy().values()):
             raise GraphInterrupt(*caught.args)
 
     def lineage(self) -> list[TaskContext]:

@@ -118,7 +118,6 @@ class _ParentTaskAttempt:
         results: How often its code has got the result of a ``@task``.
         live: The children that the attempt has reached, and that have not failed.
         failed: The children that have failed.
-        paused: The children that have paused, with their interrupts.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
             any task, LangGraph has resumed an earlier run of it in place of running it (see ``parent_returned``).
@@ -129,7 +128,6 @@ class _ParentTaskAttempt:
     results: int = 0
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
-    paused: dict[ChildTaskId, tuple[Interrupt, ...]] = field(default_factory=dict[ChildTaskId, tuple[Interrupt, ...]])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
 
@@ -241,14 +239,13 @@ class ChildTaskNumbering:
     def open_interrupts(self) -> tuple[Interrupt, ...] | None:
         """The interrupts of the running attempt's children; None if none has paused. A breakpoint has no interrupt."""
         with self._lock:
-            paused = self._attempt.paused
-            return tuple(chain.from_iterable(paused.values())) if paused else None
+            pauses = self._attempt.task.child_pauses.values()
+            return tuple(chain.from_iterable(pause.args[0] for pause in pauses)) if pauses else None
 
     def set_paused(self, child: ChildTaskId, pause: GraphInterrupt) -> None:
         """Record that a child has no result which another could get, so its input may differ in a resumed task."""
         with self._lock:
-            self._attempt.paused[child] = tuple(pause.args[0])
-            self._attempt.task.child_pauses.append(pause)
+            self._attempt.task.child_pauses[child] = pause
         key = self._key_of(child)
         if recorded := self._requests.get(key):
             self._requests[key] = _ChildRequest(*recorded)._replace(input="")
@@ -298,10 +295,10 @@ class ChildTaskNumbering:
         """Decide the number of the child that the task is about to run: the one that was drawn, or a new one."""
         with self._lock:
             self._attempt.task.check_not_paused()
-            for paused, interrupts in self._attempt.paused.items():
+            for paused, pause in self._attempt.task.child_pauses.items():
                 # The equal of a child that has asked may be its retry. Other children may ask at the same time.
                 if self._is_repeat_of(paused, drawn.kind, start):
-                    raise GraphInterrupt(interrupts)
+                    raise GraphInterrupt(*pause.args)
             repeats_failure = any(self._is_repeat_of(each, drawn.kind, start) for each in self._attempt.unrepeated)
             needs_series = repeats_failure or self._is_for_another(drawn, start)
             child = self._begin_series(drawn) if needs_series else drawn
@@ -400,7 +397,11 @@ class ChildTaskNumbering:
     def _reach(self, child: ChildTaskId) -> None:
         """Give back the calls of a child that the task runs, or whose stored result it uses."""
         # No code will use the result of a left-over task, so its children must not take calls away from a retry.
-        claimed_twice = None if self._attempt.task.is_left_over else self._calls.give_back(self._within(child.__eq__))
+        claimed_twice = (
+            None
+            if self._attempt.task.is_left_over
+            else self._calls.give_back(self._within(lambda other: other == child))
+        )
         if claimed_twice:
             self._transaction.fail(
                 CountermandError(
