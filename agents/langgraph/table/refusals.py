@@ -135,12 +135,6 @@ def _can_replace(success: CallRecord, refusal: CallRecord, already_replaced: Seq
     return refusal.has_invalid_id or _is_correction(success, refusal)
 
 
-def corrects_discarded(success: CallRecord, discarded: CallRecord) -> bool:
-    """Whether a call can stand for one in an earlier response, which its model was asked to write again."""
-    alternatives = success.traits.alternatives
-    return success.tool == discarded.tool and (alternatives is None or discarded.differences(success) <= alternatives)
-
-
 def _is_correction(success: CallRecord, refusal: CallRecord) -> bool:
     if success.traits.alternatives is None:
         return refusal.identity in success.preceding.read_by_model

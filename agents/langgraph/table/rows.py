@@ -257,8 +257,16 @@ class CallRecord(BaseModel):
 
     def differences(self, other: CallRecord) -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
-        names = self.digests.values.keys() | other.digests.values.keys()
-        return {name for name in names if self.digests.values.get(name) != other.digests.values.get(name)}
+        return self._differences_from(other.digests.values)
+
+    def is_alternative_to(self, tool: str, args: JsonObject) -> bool:
+        """Whether another call differs from this one only in the tool's ``alternatives``."""
+        alternatives = self.traits.alternatives
+        is_allowed = alternatives is None or self._differences_from(digests_by_name(args)) <= alternatives
+        return tool == self.tool and is_allowed
+
+    def _differences_from(self, values: Mapping[str, str]) -> set[str]:
+        return {name for name, _ in self.digests.values.items() ^ values.items()}
 
     def check_state(self, state: dict[str, str]) -> None:
         """Check that a repeat of the call reads the same state as before, and record the digests of that state.

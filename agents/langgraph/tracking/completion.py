@@ -31,7 +31,6 @@ from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE, is_for_unknown_tool
-from countermand.agents.langgraph.table.refusals import corrects_discarded
 from countermand.agents.langgraph.table.rows import CallRecord, answered_ids, fingerprint_of
 from countermand.agents.langgraph.table.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.task_positions import (
@@ -411,21 +410,20 @@ class CompletionTracker:
         In a run that ``is_paused``, a call without an effect may be the very question to the user.
         """
         for requested in self._open.copy().values():
-            if self._is_missing_effect(requested):
-                self._refuse_unanswered(requested)
+            graph = requested.graph
+            if self._is_missing_effect(requested) and not self._was_corrected(requested):
+                # Nothing has answered in the tool's place, so any task of its graph may have made the call.
+                self._refuse_unless_made(requested, graph.step, "the run ended before this call was made", graph.parent)
             elif not is_paused and not self._has_effect(requested.call, requested.graph):
                 self._stop_for_open_read(requested)
 
-    def _refuse_unanswered(self, requested: _RequestedToolCall) -> None:
-        """Record a refusal for a call without an answer, unless a task has made it, or a correction of it."""
-        graph = requested.graph
-        # Nothing has answered in the tool's place, so any task of its graph may have made the call.
-        refused = self._refuse_unless_made(
-            requested, graph.step, "the run ended before this call was made", graph.parent
-        )
-        if refused and requested.asked_again:
-            later = [effect for effect in self._effects_of(graph) if effect.made >= requested.asked_again]
-            refused.superseded = any(corrects_discarded(effect, refused) for effect in later)
+    def _was_corrected(self, requested: _RequestedToolCall) -> bool:
+        """Whether a call is from a discarded response, and an alternative to it has succeeded since."""
+        if requested.asked_again is None:
+            return False
+        args = self._arguments(requested.call, requested.graph)
+        later = [effect for effect in self._effects_of(requested.graph) if effect.made >= requested.asked_again]
+        return any(effect.is_alternative_to(requested.call["name"], args) for effect in later)
 
     def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
         """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""

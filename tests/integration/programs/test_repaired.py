@@ -255,6 +255,9 @@ COMMITTED = {
 }
 
 COMPENSATED = {
+    "a model's response is repeated, and one of its calls is then refused": Case(
+        agent(1, Option.RETRY, turn(2, call(3), call(4))), faults=(*error("before 2"), Fault(Trouble.REFUSAL, PROVIDER))
+    ),
     "a turn is rolled back while a tool asks the user": Case(
         agent(1, turn(2, call(3, "book")), turn(4, call(5))),
         faults=(Fault(Trouble.REFUSAL, PROVIDER, visit=2),),
