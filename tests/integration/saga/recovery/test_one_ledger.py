@@ -28,10 +28,12 @@ from countermand import (
 from countermand.operations import NoSuchResidual, ResidualAction, ResidualDecision, StepCompletion, complete, decide
 from countermand.saga import workflow_saga
 from countermand.saga.history.load import load
+from countermand.saga.history.runs import read_closed
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.search import SagaQuery
+from countermand.saga.recovery.backup_restore import hold_everything
 from countermand.saga.recovery.late_results import landed, reopen_step
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
 from countermand.saga.recovery.saga_reader import SagaDetail, read_saga
@@ -304,3 +306,18 @@ async def test_a_committed_saga_stays_committed_if_its_reset_run_is_terminated(a
 
     assert not await recover(agency.client, agency.id)
     assert ((await agency.show()).state, len(provider.charges)) == (SagaState.COMMITTED, 1)
+
+
+@pytest.mark.real_temporal
+async def test_a_restore_holds_a_saga_that_only_the_database_knows(agency: Agency) -> None:
+    async with Worker(agency.client, task_queue=(only_now := uuid.uuid4().hex), workflows=[Trip]):
+        await Agency(agency.client, only_now, agency.id).run("charge")
+    await until(lambda: read_closed(agency.client, agency.id))
+    # Like an older backup of Temporal, this has the workflow from before its saga.
+    await agency.reset()
+
+    held = await hold_everything(agency.client)
+
+    saga = await agency.show()
+    assert (held.sagas, saga.state) == ((agency.id,), SagaState.NEEDS_ATTENTION)
+    assert ([step.no for step in saga.steps], len(provider.charges)) == ([1, 999], 1)

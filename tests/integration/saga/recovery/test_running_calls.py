@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
 from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
@@ -71,6 +71,41 @@ async def test_a_terminated_saga_waits_for_its_running_call_and_needs_nobody(sag
 
     assert (await segment_ended(client, saga_id)).saga.state is SagaState.COMPENSATED
     assert (desk.made, desk.booked) == (["seat", "room"], [])
+
+
+async def test_an_effect_that_shows_before_its_call_returns_needs_nobody(sagas: Countermand) -> None:
+    desk = SlowDesk()
+    may_land = threading.Event()
+
+    def find(_call: Call) -> dict[str, int] | None:
+        return {"number": 1} if "room" in desk.booked else None
+
+    @compensable(undo=lambda call: desk.cancel(call.result), probe=find)
+    def book_room() -> dict[str, int]:
+        desk.has_begun.set()
+        may_land.wait(DEADLINE)
+        booking = desk.reserve("room")
+        desk.may_answer.wait(DEADLINE)
+        return booking
+
+    desk.book_room = book_room
+    client = await sagas.client()
+    async with desk.booking(sagas) as saga_id:
+        await client.get_workflow_handle(saga_id).terminate()
+        await recover(client, saga_id)
+        await rolled_back(client, saga_id)
+        may_land.set()
+
+        async def has_found_an_effect() -> bool:
+            return any(residual.conflict for residual in (await sagas.areport(saga_id)).residuals)
+
+        await until(has_found_an_effect)
+        assert (await sagas.areport(saga_id)).state is SagaState.COMPENSATING
+
+    async def is_undone() -> bool:
+        return not desk.booked
+
+    await until(is_undone)
 
 
 async def test_the_call_of_a_terminated_saga_is_in_doubt_after_its_timeout(sagas: Countermand) -> None:
