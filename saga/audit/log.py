@@ -55,7 +55,7 @@ from countermand.saga.audit.database import (
 )
 from countermand.saga.audit.entries import AuditEntry, SagaAuditEntries
 from countermand.saga.audit.keys import KEYRING_FILE, AuditSigner, Keyring, load_signer, trusted_keys
-from countermand.saga.audit.watermarks import RESTORES, LogId, WatermarkStore
+from countermand.saga.audit.watermarks import NO_WATERMARKS, RESTORES, LogId, WatermarkStore
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.masked_logs import masking_logger
 from countermand.saga.storage.database import open_database, truncate_journal, writing
@@ -151,11 +151,10 @@ class _SaltedEntries(NamedTuple):
 
 
 class _GroupCommitResult(NamedTuple):
-    """The receipts of a group by their sagas. ``head`` is None if the log had all the entries already."""
+    """The receipts of a group by their sagas. ``published`` is None if the log had all the entries already."""
 
     receipts: dict[str, AuditReceipt]
-    head: TreeHead | None = None
-    log_id: LogId | None = None
+    published: tuple[TreeHead, LogId] | None = None
 
 
 class AuditLog:
@@ -180,7 +179,7 @@ class AuditLog:
         signer: AuditSigner,
         keyring: Path | None = None,
         heads: Path | None = None,
-        watermarks: WatermarkStore | None = None,
+        watermarks: WatermarkStore = NO_WATERMARKS,
         witness: str = "",
         record_retention: timedelta = RECORD_RETENTION,
     ) -> None:
@@ -274,8 +273,8 @@ class AuditLog:
         """Write a group, and give each of its callers a receipt or an error."""
         try:
             written = self._write(group)
-            if written.head is not None:
-                self._publish(written.head, written.log_id)
+            if written.published is not None:
+                self._publish(*written.published)
         except Exception as error:  # noqa: BLE001 - the callers get it
             # One append may be at fault. An outage of the database, however, would only be waited for again.
             is_outage = isinstance(error.__cause__, OperationalError)
@@ -296,7 +295,7 @@ class AuditLog:
 
         with writing(self.engine) as connection:
             # A log that has lost receipts accepts only the entry that declares its restore.
-            if self.watermarks is not None and saga_ids != [RESTORES]:
+            if saga_ids != [RESTORES]:
                 self.watermarks.check(connection)
 
             # By saga, the body of each earlier receipt by its content hash, the oldest first.
@@ -316,8 +315,7 @@ class AuditLog:
 
             added, head = self._add_receipts(connection, new, earlier)
             # A log is identified by its first leaf, which this very group may have added.
-            log_id = self.watermarks.identify(connection) if self.watermarks else None
-            return _GroupCommitResult(receipts | added, head, log_id)
+            return _GroupCommitResult(receipts | added, (head, self.watermarks.identify(connection)))
 
     def _add_receipts(
         self, connection: Connection, new: Sequence[_SaltedEntries], earlier: Mapping[str, Mapping[str, str]]
@@ -377,10 +375,9 @@ class AuditLog:
         )
         return heads[-1]
 
-    def _publish(self, head: TreeHead, log_id: LogId | None) -> None:
+    def _publish(self, head: TreeHead, log_id: LogId) -> None:
         """Keep a group's last head outside the database. It covers all of the group's leaves."""
-        if self.watermarks and log_id:
-            self.watermarks.advance(log_id, head)
+        self.watermarks.advance(log_id, head)
         if self._heads is not None:
             publish_head(self._heads, head)
         if self._witness:

@@ -16,7 +16,7 @@ import uuid
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from pydantic import Field, ValidationError
 from sqlalchemy import Connection, bindparam, select
@@ -131,6 +131,28 @@ class WatermarkStore:
             with suppress(ValidationError):
                 watermarks[LogId(first_leaf, address)] = TreeHead.model_validate_json(path.read_bytes())
         return watermarks
+
+
+class _NoWatermarks(WatermarkStore):
+    """For a database that no state folder belongs to. It keeps nothing, and so notices nothing."""
+
+    def __init__(self) -> None:
+        super().__init__(Path())
+
+    @override
+    def check(self, connection: Connection) -> None:
+        pass
+
+    @override
+    def last_write_count(self, epoch: str) -> WriteCount:
+        return WriteCount(writer="")
+
+    @override
+    def _write(self, name: str, content: bytes) -> None:
+        pass
+
+
+NO_WATERMARKS: WatermarkStore = _NoWatermarks()
 
 
 def _file_of_count(epoch: str) -> str:

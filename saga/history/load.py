@@ -38,7 +38,7 @@ from countermand.saga.history.temporal_queries import if_found, owner_in
 from countermand.saga.ledger.decisions import ResidualsReport
 from countermand.saga.ledger.events import Closed, Concluded, Event, HandedOver
 from countermand.saga.ledger.fold import apply, fold
-from countermand.saga.ledger.handover import Handover
+from countermand.saga.ledger.handover import Handover, is_caused_by
 from countermand.saga.ledger.reset_runs import merge_runs
 from countermand.saga.ledger.saga import RecordedSaga
 from countermand.saga.ledger.steps import RecordedStep
@@ -73,7 +73,7 @@ class Ledger:
             id=self.segments.id,
             state=saga.state or SagaState.OPEN,
             cause=saga.cause,
-            cancelled=saga.cause is not None and saga.cause.kind is CauseKind.CANCELLED,
+            cancelled=is_caused_by(CauseKind.CANCELLED, saga.cause),
             steps=tuple(step.report(may_be_running=self.segments.is_running) for step in saga.steps),
             replacements=saga.replacements,
             residuals=saga.residuals,
@@ -198,21 +198,23 @@ async def current_report(client: Client, ledger: Ledger) -> SagaReport:
 
 async def writers_report(client: Client, segments: Segments) -> SagaReport | None:
     """The report of a saga's writer; None if it was cut off, or if that takes a worker and none responds."""
+    answer = await ask_writer(client, segments)
+    return answer and answer.saga.model_copy(update={"id": segments.id})
+
+
+async def ask_writer(client: Client, segments: Segments) -> ResidualsReport | None:
+    """Like ``writers_report``, with the decisions that the writer would admit."""
     writer = segments.writer
     if writer is None:
         return None
     if writer.status is COMPLETED and writer.workflow_type in {*APPLICATION_WORKFLOWS, SETTLE_TYPE}:
         # A query would wait for a worker, and make that replay the history.
         handle = client.get_workflow_handle(writer.id, run_id=writer.run_id, result_type=_Result)
-        report = (await handle.result()).saga
-    elif not segments.later:
-        report = await read_report(client, writer.id, run_id=writer.run_id)
-    elif writer.workflow_type != SETTLE_TYPE:
-        return None
-    else:
-        held = await read_residuals(client, writer)
-        report = held and held.saga
-    return report and report.model_copy(update={"id": segments.id})
+        return ResidualsReport(saga=(await handle.result()).saga)
+    if segments.later:
+        return await read_residuals(client, writer) if writer.workflow_type == SETTLE_TYPE else None
+    report = await read_report(client, writer.id, run_id=writer.run_id)
+    return report and ResidualsReport(saga=report)
 
 
 async def read_report(

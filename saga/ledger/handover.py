@@ -12,6 +12,11 @@ from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.types import ANONYMOUS, FrozenModel, JsonObject, Principal, SagaOptions, StoredModel
 
 
+def is_caused_by(kind: CauseKind, cause: RollbackCause | None) -> bool:
+    """Whether a saga has failed, and its cause is of this kind."""
+    return cause is not None and cause.kind is kind
+
+
 class RecoveryTrigger(StoredModel):
     """The saga's workflow closed before the saga ended."""
 
@@ -94,7 +99,7 @@ class Handover(FrozenModel):
     @property
     def is_revoked(self) -> bool:
         """Whether the saga had committed before it was undone."""
-        return self.cause is not None and self.cause.kind is CauseKind.REVOKED
+        return is_caused_by(CauseKind.REVOKED, self.cause)
 
     @property
     def owner(self) -> Principal:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from countermand.saga.ledger.decisions import ResidualDecisionResult
-from countermand.saga.ledger.handover import Handover, RecoveryTrigger, RevocationTrigger
+from countermand.saga.ledger.handover import Handover, RecoveryTrigger, RevocationTrigger, is_caused_by
 from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.reports import CauseKind, ReplacedCall, Residual, RollbackCause, SagaState
 from countermand.saga.model.types import ANONYMOUS, Principal, SagaOptions
@@ -58,7 +58,7 @@ class RecordedSaga:
     @property
     def is_revoked(self) -> bool:
         """Whether the saga had committed before it was undone."""
-        return self.revocation is not None or (self.cause is not None and self.cause.kind is CauseKind.REVOKED)
+        return self.revocation is not None or is_caused_by(CauseKind.REVOKED, self.cause)
 
     def handover(self, options: SagaOptions) -> Handover:
         """The input of a segment that continues where the last one has stopped."""

@@ -172,7 +172,8 @@ async def _read_from_history(client: Client, saga: _RunningSaga) -> tuple[SagaLi
     """Build the list item and the words of a saga that has no record yet. Like a record, they omit the reads."""
     tools = tools_of(client)
     history = await if_found(client.get_workflow_handle(saga.id).fetch_history())
-    steps = await recorded_steps(history.events, client.data_converter) if history else []
+    events = history.events if history else list[HistoryEvent]()
+    steps = await recorded_steps(events, client.data_converter)
 
     effects: list[RecordedStep] = []
     for step in steps:
@@ -181,12 +182,13 @@ async def _read_from_history(client: Client, saga: _RunningSaga) -> tuple[SagaLi
             effects.append(step)
 
     labels: dict[str, str] = {}
-    if history and steps:
-        thread = await _thread_of(client, history.events[0])
+    # The search attribute may be a pseudonym.
+    user = saga.user
+    if steps:
+        user = steps[0].call.principal.user
+        thread = await _thread_of(client, events[0])
         labels = origin_labels(steps[0].call, thread=thread, task_queue=saga.run.task_queue)
 
-    # The search attribute may be a pseudonym.
-    user = steps[0].call.principal.user if steps else saga.user
     item = SagaListItem(
         **contents_of(saga.id, saga.state, effects, tools, labels=labels).model_dump(),
         id=saga.id,

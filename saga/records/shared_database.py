@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, delete, text
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.audit.database import NamespaceRow
-from countermand.saga.audit.watermarks import WatermarkStore, WriteCount
+from countermand.saga.audit.watermarks import NO_WATERMARKS, WatermarkStore, WriteCount
 from countermand.saga.model.errors import AuditLogRewound, NoDatabase
 from countermand.saga.storage.database import reading, writing
 
@@ -45,7 +45,7 @@ class SharedDatabase(Interceptor):
     """
 
     engine: Callable[[], Engine]
-    watermarks: WatermarkStore | None = None
+    watermarks: WatermarkStore = NO_WATERMARKS
     namespace: str = ""
     # During an outage, these threads block. In the loop's default executor, they would hold up other calls.
     _readers: ThreadPoolExecutor = field(default_factory=partial(ThreadPoolExecutor, 4, "countermand-read"))
@@ -78,15 +78,11 @@ class SharedDatabase(Interceptor):
 
     def _read[T](self, query: Callable[[Connection], T]) -> T:
         with reading(self.engine()) as connection:
-            if self.watermarks:
-                self.watermarks.check(connection)
+            self.watermarks.check(connection)
             return query(connection)
 
     def _write[T](self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
         with writing(self.engine(), exclusive=exclusive) as connection:
-            if self.watermarks is None:
-                self._lock_namespace(connection)
-                return change(connection)
             self.watermarks.check(connection)
             epoch = self._lock_namespace(connection)
             count = _count_write(self.watermarks.last_write_count(epoch), connection)

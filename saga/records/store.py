@@ -30,7 +30,7 @@ from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntri
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
-from countermand.saga.audit.watermarks import WatermarkStore
+from countermand.saga.audit.watermarks import NO_WATERMARKS, WatermarkStore
 from countermand.saga.history.payloads import load_payloads
 from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of
 from countermand.saga.ledger.steps import RecordedStep
@@ -118,7 +118,7 @@ class SagaRecordStore(ClosedSagaStore):
         database: Callable[[], Engine | None],
         keys: Callable[[], Keyring],
         retention: timedelta,
-        watermarks: WatermarkStore | None = None,
+        watermarks: WatermarkStore = NO_WATERMARKS,
     ) -> None:
         self._keys = keys
         self._database = database
@@ -189,14 +189,14 @@ class SagaRecordStore(ClosedSagaStore):
 
     async def check_current(self) -> None:
         """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""
-        await self._read(self._check_watermark, default=None)
+        await self._read(self._watermarks.check, default=None)
 
     async def claimant(self, client: Client, action: str) -> StepId | None:
         """Return the step that last claimed a business action of ``once_per``, if any has."""
 
         def read(name: str) -> tuple[StepId | None, bytes | None]:
             with reading(self._database_of_claims()) as connection:
-                self._check_watermark(connection)
+                self._watermarks.check(connection)
                 sealed_key = words.read_key(connection) if claims.has_erased_claims(connection) else None
                 return claims.read_claimant(name, envelope_of(client), connection), sealed_key
 
@@ -404,17 +404,12 @@ class SagaRecordStore(ClosedSagaStore):
             raise AuditError("there is no database for the claims of once_per")
         return engine
 
-    def _check_watermark(self, connection: Connection) -> None:
-        """Raise ``AuditLogRewound`` if the database has lost writes."""
-        if self._watermarks is not None:
-            self._watermarks.check(connection)
-
     def _verified_versions(self, saga_id: str, execution: str | None, connection: Connection) -> list[StoredSagaRecord]:
         """Return the versions of one execution of a saga; by default, of the newest execution that has not expired.
 
         The records of all its executions are verified, because a changed row could otherwise steer that choice.
         """
-        self._check_watermark(connection)
+        self._watermarks.check(connection)
 
         chosen: list[StoredSagaRecord] = []
         oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)

@@ -12,7 +12,7 @@ A held saga gets a new segment, which runs no undo until an operator decides.
 import asyncio
 import re
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -64,6 +64,8 @@ _UNDER_WAY = (
     f"OR WorkflowType IN {(*_STARTERS, SETTLE_TYPE, *TYPES_OF_0_6)} "
     f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
 )
+
+_OF_THE_USER = f"ExecutionStatus = 'Running' AND WorkflowType NOT IN {(*WORKFLOW_TYPES, *TYPES_OF_0_6)}"
 
 _DELIVERY_ID = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):([0-9a-f]{{8}}):\d+/")
 """Matches the id of a workflow that delivers a late result or a completion, and captures its saga's name."""
@@ -123,6 +125,8 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 async def hold_everything(client: Client) -> PostRestoreReport:
     """Hold every unfinished saga for an operator, and terminate the workflows that could start sagas or effects.
 
+    The user's own workflows are not terminated unless they are known to have a saga. The busy ones get a signal.
+
     Temporal lists a new workflow only after a delay, so this repeats until a round finds nothing left to do.
     """
     held: dict[SagaName, str] = {}
@@ -135,9 +139,8 @@ async def hold_everything(client: Client) -> PostRestoreReport:
         starters = {run.id for run in active if run.workflow_type in _STARTERS}
         others = [run for run in active if run.id not in starters]
 
-        closed = await bounded_gather(partial(_saga_of, client), [run for run in runs if run.status is not _RUNNING])
-        sagas = [saga for saga in closed if saga and needs_recovery(saga)]
-        sagas += filter(None, await bounded_gather(partial(_saga_of, client), others))
+        closed = [run for run in runs if run.status is not _RUNNING]
+        sagas = [*filter(needs_recovery, await _sagas_of(client, closed)), *await _sagas_of(client, others)]
         to_hold = {saga.name: saga for saga in sagas if saga.name not in held}
         # Holding a saga replaces its segment, and the new one must keep running.
         to_stop = {run.id for run in others if run.workflow_type != SETTLE_TYPE}
@@ -148,7 +151,7 @@ async def hold_everything(client: Client) -> PostRestoreReport:
         await bounded_gather(partial(_stop, client), to_stop)
 
         if not (starters or to_hold or to_stop):
-            await bounded_gather(partial(_notify, client), filter(_is_busy, await _users_workflows(client)))
+            await bounded_gather(partial(_notify, client), filter(_is_busy, await _describe_all(client, _OF_THE_USER)))
             return PostRestoreReport(sagas=tuple(sorted(held.values())), stopped=tuple(sorted(stopped)))
         held |= {name: saga.id for name, saga in to_hold.items()}
         stopped.update(starters)
@@ -156,17 +159,13 @@ async def hold_everything(client: Client) -> PostRestoreReport:
 
 async def _unfinished_workflows(client: Client) -> list[WorkflowExecutionDescription]:
     """Describe the workflows that are under way, and the closed workflows whose saga may not have ended."""
-    listed = {run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")}
-    described = await bounded_gather(partial(describe_workflow, client), listed)
-    users = await _users_workflows(client)
+    users = await _describe_all(client, _OF_THE_USER)
     recorded = await bounded_gather(partial(_has_only_record, client), users)
-    return [*filter(None, described), *compress(users, recorded)]
+    return [*await _describe_all(client, f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}"), *compress(users, recorded)]
 
 
-async def _users_workflows(client: Client) -> list[WorkflowExecutionDescription]:
-    """Describe the running workflows of the user's own types."""
-    query = f"ExecutionStatus = 'Running' AND WorkflowType NOT IN {(*WORKFLOW_TYPES, *TYPES_OF_0_6)}"
-    listed = [run.id async for run in client.list_workflows(query)]
+async def _describe_all(client: Client, query: str) -> list[WorkflowExecutionDescription]:
+    listed = {run.id async for run in client.list_workflows(query)}
     return [*filter(None, await bounded_gather(partial(describe_workflow, client), listed))]
 
 
@@ -206,6 +205,10 @@ def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str
         return _is_busy(run)
     # A workflow whose saga has ended only has its audit entries left to write.
     return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
+
+
+async def _sagas_of(client: Client, runs: Iterable[WorkflowExecution]) -> Iterable[Segments]:
+    return filter(None, await bounded_gather(partial(_saga_of, client), runs))
 
 
 async def _saga_of(client: Client, run: WorkflowExecution) -> Segments | None:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from temporalio.client import Client
 
-from countermand.saga.history.load import current_report, read_ledger, writers_report
+from countermand.saga.history.load import read_ledger, writers_report
 from countermand.saga.history.segments import locate
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SHORT_WAIT
@@ -58,14 +58,12 @@ async def _follow_rollback(client: Client, report: SagaReport, *, until: Callabl
 
 
 async def latest_report(client: Client, report: SagaReport) -> SagaReport:
-    """Return the current report of an unfinished rollback, or ``report`` itself if no worker responds."""
+    """Return the current report of an unfinished rollback, or ``report`` itself if no later segment has the saga."""
     key = parse_call_key(report.steps[0].key) if report.steps else None
     segments = await locate(client, report.id, key.execution if key else None)
     if segments is None or not segments.later:
         return report
-    if segments.is_settling:
-        return await writers_report(client, segments) or report
-    return await current_report(client, await read_ledger(client, segments))
+    return await writers_report(client, segments) or (await read_ledger(client, segments)).report()
 
 
 async def awaits_decision(client: Client, saga_id: str) -> bool:

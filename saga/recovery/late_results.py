@@ -11,7 +11,7 @@ from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.execution.results import is_other_result
-from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.default_timeouts import HOLD_LATE, REOPEN_LATER
 from countermand.saga.model.ids import SagaName
 from countermand.saga.model.reports import UNDONE, CauseKind, CompensationStatus, RollbackCause, SagaState
@@ -32,19 +32,17 @@ async def hold_late_result(late: LateResult) -> None:
         raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
     check_has_ended(ledger)
 
-    steps = ledger.saga.steps
-    for step in steps:
-        if step.no != late.call.step_no or step.tool != late.tool:
-            continue
-        tool = served_tools().named(late.tool)
-        is_duplicate = _is_second_effect(late, step, tool)
-        if is_duplicate and step.compensation is CompensationStatus.NONE and step.outcome is CallOutcome.DONE:
-            why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
-            extra = extra_step(steps, step, late.call, effect_no=late.call.attempt)
-            duplicate = extra.model_copy(update={"outcome": CallOutcome.DONE, "result": late.result})
-            await reopen_step(client, duplicate, why)
-        elif is_duplicate or _is_unwanted(step, tool, ledger.saga.state):
-            await reopen_step(client, landed(step, tool, late.result), f"{late.tool} had its effect late")
+    step = ledger.saga.by_name.get(StepName(late.call.step_no, late.tool))
+    if step is None:
+        return
+    tool = served_tools().named(late.tool)
+    is_duplicate = _is_second_effect(late, step, tool)
+    if is_duplicate and step.compensation is CompensationStatus.NONE and step.outcome is CallOutcome.DONE:
+        why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
+        extra = extra_step(ledger.saga.steps, step, late.call, effect_no=late.call.attempt)
+        await reopen_step(client, extra.changed(outcome=CallOutcome.DONE, result=late.result), why)
+    elif is_duplicate or _is_unwanted(step, tool, ledger.saga.state):
+        await reopen_step(client, landed(step, tool, late.result), f"{late.tool} had its effect late")
 
 
 @activity.defn(name=REOPEN_LATER)

@@ -33,7 +33,7 @@ from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.saga_reader import list_saga_ids
-from countermand.saga.recovery.send import reopen
+from countermand.saga.recovery.send import DEFAULT_OPTIONS, reopen
 from countermand.saga.recovery.terminated_saga import recover_located
 
 _OF_NO_STEP = "its key is not that of a step: another system has made it, or the undo of another call, which needs it"
@@ -136,7 +136,8 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
         return await _compare(client, [*known, *more], own_queues)
 
     findings: list[Discrepancy] = []
-    for (tool_name, key), (first, *further) in effects.items():
+    for (tool_name, key), by_id in effects.items():
+        first, *further = by_id.values()
         tool = tools.named(tool_name)
         name = saga_by_key.get(key)
         saga_id = name and name.saga_id
@@ -178,17 +179,15 @@ def _renamed(ledger: Ledger, new_names: Mapping[str, str]) -> Ledger:
     return replace(ledger, saga=replace(ledger.saga, by_name={step.name: step for step in steps}))
 
 
-async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], list[ListedEffect]]:
-    """Ask the providers for their effects, and return these by their tool's name and their key."""
-    effects: dict[tuple[str, str], list[ListedEffect]] = {}
+async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], dict[str, ListedEffect]]:
+    """Ask the providers for their effects. Returns them by their tool's name and their key, and then by their id."""
+    effects: dict[tuple[str, str], dict[str, ListedEffect]] = {}
     for tool in tools:
         if tool.list_effects is None:
             continue
         for effect in await tool.list_effects():
-            with_same_key = effects.setdefault((tool.name, effect.key), [])
             # The pages of a listing may overlap.
-            if all(other.id != effect.id for other in with_same_key):
-                with_same_key.append(effect)
+            effects.setdefault((tool.name, effect.key), {}).setdefault(effect.id, effect)
     return effects
 
 
@@ -245,9 +244,8 @@ async def _saga_id_of(client: Client, key: ParsedKey, candidates: Sequence[str])
     return candidates[0]
 
 
-def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep | None:
+def _step_with(steps: Iterable[RecordedStep], key: str, tool: str) -> RecordedStep | None:
     """Find a saga's step by its key and its tool. After a reset, two tools may have had the same key."""
-    steps = saga.steps if saga else ()
     return next((step for step in steps if step.call.step_key == key and step.tool == tool), None)
 
 
@@ -263,7 +261,7 @@ def _check_effect(
         return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, detail)
 
     saga = ledger.saga
-    step = _step_with(saga, effect.key, tool.name)
+    step = _step_with(saga.steps, effect.key, tool.name)
     # A running saga may yet record or undo the effect. An operator who accepts a saga accepts its unknown steps too.
     if ledger.segments.is_running or _was_accepted(saga, step):
         return None
@@ -393,7 +391,7 @@ class RepairReport(FrozenModel):
 
 
 async def repair(
-    client: Client, reconciliation: ReconciliationReport, *, task_queue: str, options: SagaOptions | None = None
+    client: Client, reconciliation: ReconciliationReport, *, task_queue: str, options: SagaOptions = DEFAULT_OPTIONS
 ) -> RepairReport:
     """Start the repair of every finding that can be repaired from here.
 
@@ -403,7 +401,6 @@ async def repair(
         task_queue: For the residuals of effects whose saga has no history.
         options: The options of the workflows that are started.
     """
-    options = options or SagaOptions()
     by_hand: list[str] = []
     by_saga: dict[SagaName, list[Discrepancy]] = {}
     for finding in reconciliation.findings:
@@ -423,21 +420,21 @@ async def repair(
                 recovered.append(ledger.segments.id)
             continue
         # An effect without a saga is never undone automatically: after retention, a valid effect looks the same.
-        steps = [_reopened(finding, ledger and ledger.saga) for finding in findings]
+        known = ledger.saga.steps if ledger else ()
+        steps = [_reopened(finding, name, known) for finding in findings]
         cause = RollbackCause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}")
         await reopen(client, name, steps, cause, task_queue=task_queue, options=options)
         held.append(ledger.segments.id if ledger else str(name))
     return RepairReport(recovered=tuple(recovered), held=tuple(held), by_hand=tuple(by_hand))
 
 
-def _reopened(finding: Discrepancy, saga: RecordedSaga | None) -> RecordedStep:
+def _reopened(finding: Discrepancy, saga: SagaName, steps: Iterable[RecordedStep]) -> RecordedStep:
     """The finding's step, to be undone: from the saga's history, or from the provider's listing if it has none."""
-    step = _step_with(saga, finding.key, finding.tool)
+    step = _step_with(steps, finding.key, finding.tool)
     if step is None:
-        parts = parse_call_key(finding.key)
         call = StepContext(
-            saga_id=finding.saga_id or "",
-            execution=parts.execution if parts else "",
+            saga_id=saga.saga_id,
+            execution=saga.execution,
             step_no=finding.step_no or 1,
             key=finding.key,
             rule="",

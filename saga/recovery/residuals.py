@@ -49,17 +49,16 @@ class Residuals:
 
     def _awaits_call(self, step: SagaStep) -> bool:
         """Whether a step's undo has failed without the call's result, which may yet come."""
-        has_failed = step.undo.status is CompensationStatus.FAILED and not step.undo.holds_saga
-        return step in self.running and has_failed and not step.undo.is_left
+        return step in self.running and step.undo.status is CompensationStatus.FAILED and not step.undo.holds_saga
 
     def unless_awaiting(self, state: SagaState) -> SagaState:
         """Correct the state of a rollback, whose rules know nothing of calls that may still return."""
-        only_awaits = any(map(self._awaits_call, self.held)) and not self.needing_operator
+        only_awaits = any(map(self._awaits_call, self.unresolved)) and not self.needing_operator
         return SagaState.COMPENSATING if only_awaits else state
 
     def described(self) -> tuple[Residual, ...]:
         """The residuals as a report shows them."""
-        awaited = {step.no for step in self.held if self._awaits_call(step)}
+        awaited = {step.no for step in self.unresolved if self._awaits_call(step)}
         return tuple(_awaiting(each) if each.step_no in awaited else each for each in residuals_of(self.steps))
 
     @property

@@ -9,16 +9,16 @@ from temporalio.client import Client
 
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.described_tools import tools_for
-from countermand.saga.history.load import Ledger, load, read_residuals, writers_report
+from countermand.saga.history.load import Ledger, ask_writer, load
 from countermand.saga.history.runs import ClosedSaga, why_gone
-from countermand.saga.history.segments import Segments
 from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecisionResult, ResidualsReport
 from countermand.saga.ledger.events import Concluded
 from countermand.saga.ledger.fold import apply
+from countermand.saga.ledger.handover import is_caused_by
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, ToolMissing
-from countermand.saga.model.ids import AUDITED_AS, SETTLE_TYPE, saga_id_of
+from countermand.saga.model.ids import AUDITED_AS, saga_id_of
 from countermand.saga.model.reports import (
     ApprovalRequest,
     CauseKind,
@@ -75,9 +75,8 @@ async def final_states(client: Client) -> list[tuple[str, SagaState]]:
     ends = ", ".join(quoted(state) for state in SagaState if state is not SagaState.OPEN)
     states: list[tuple[str, SagaState]] = []
     async for execution in client.list_workflows(f"SagaState IN ({ends}) AND ExecutionStatus = 'Completed'"):
-        state = execution.typed_search_attributes.get(SAGA_STATE)
-        if state is not None:
-            states.append((await execution.memo_value(AUDITED_AS, saga_id_of(execution.id)), SagaState(state)))
+        state = SagaState(execution.typed_search_attributes[SAGA_STATE])
+        states.append((await execution.memo_value(AUDITED_AS, saga_id_of(execution.id)), state))
     return states
 
 
@@ -94,7 +93,7 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
         unknown = f"saga {saga_id!r} not found: 'countermand saga list TEXT' searches for an order"
         raise SagaNotFound(await why_gone(client, saga_id) or unknown)
     saga = ledger.saga
-    answer = await _ask_writer(client, ledger.segments) if queries else None
+    answer = await ask_writer(client, ledger.segments) if queries else None
     if answer is not None:
         saga = apply(saga, Concluded(datetime.now(UTC), answer.saga))
     answer = answer or ResidualsReport(saga=ledger.report(), choices=await _choices_in(client, ledger))
@@ -117,13 +116,6 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
     )
 
 
-async def _ask_writer(client: Client, segments: Segments) -> ResidualsReport | None:
-    if segments.is_settling and segments.later[-1].workflow_type == SETTLE_TYPE:
-        return await read_residuals(client, segments.later[-1])
-    report = await writers_report(client, segments)
-    return report and ResidualsReport(saga=report)
-
-
 async def _choices_in(client: Client, ledger: Ledger) -> dict[int, tuple[ResidualAction, ...]]:
     """Apply the writer's rule without a worker. That takes the saga's tools, or a history that describes them."""
     if not ledger.segments.is_settling:
@@ -144,7 +136,7 @@ def detail_of(closed: ClosedSaga) -> SagaDetail:
         state=closed.state,
         running=False,
         cause=closed.cause,
-        cancelled=closed.cause is not None and closed.cause.kind is CauseKind.CANCELLED,
+        cancelled=is_caused_by(CauseKind.CANCELLED, closed.cause),
         residuals=closed.residuals,
         replacements=closed.replacements,
         steps=closed.steps,

@@ -35,6 +35,9 @@ from countermand.saga.model.reports import LASTING, UNFINISHED, RollbackCause, S
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.settle import FIRST_ROUND, HAND_BACK, UNSIGNED, SettleSaga
 
+DEFAULT_OPTIONS = SagaOptions()
+"""The options of a later segment, as far as neither its saga nor its sender has any."""
+
 
 class NoSuchResidual(CountermandError):
     """The saga has no residual at that step, or the decision is not possible for it."""
@@ -73,9 +76,8 @@ async def start_segment(
 
 
 def needs_resuming(segments: Segments) -> bool:
-    """Whether a saga's newest segment has left work, and does not continue it."""
-    last = segments.writer
-    return segments.is_settling and last is not None and not _is_running_segment(last)
+    """Whether a saga's newest segment has left work, and does not continue it: it was cut off, or is of 0.6."""
+    return segments.is_settling and not _is_running_segment(segments.later[-1])
 
 
 def _is_running_segment(run: WorkflowExecution) -> bool:
@@ -83,9 +85,7 @@ def _is_running_segment(run: WorkflowExecution) -> bool:
 
 
 async def resume(client: Client, segments: Segments) -> bool:
-    """Continue a segment that was cut off, or is of release 0.6, in the next one. Returns whether this call did."""
-    if not needs_resuming(segments):
-        return False
+    """Continue a saga that ``needs_resuming`` in its next segment. Returns whether this call did."""
     for run in segments.later:
         if run.status is RUNNING:
             handle = client.get_workflow_handle(run.id, run_id=run.run_id)
@@ -98,7 +98,7 @@ async def resume(client: Client, segments: Segments) -> bool:
         return await resume(client, again)
 
     ledger = await read_ledger(client, again)
-    handover = ledger.saga.handover(await ledger.options(client, SagaOptions()))
+    handover = ledger.saga.handover(await ledger.options(client, DEFAULT_OPTIONS))
     if isinstance(handover.why, RecoveryTrigger):
         # A run that a reset creates yields to the segment that exists by now.
         handover = handover.model_copy(update={"why": handover.why.model_copy(update={"run_id": ""})})
@@ -171,7 +171,7 @@ async def reopen(
     cause: RollbackCause,
     *,
     task_queue: str = "",
-    options: SagaOptions | None = None,
+    options: SagaOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Make steps of a saga that has ended its residuals. Once they are resolved, it returns to the state that it had.
 
@@ -194,7 +194,7 @@ async def reopen(
         else:
             known = apply(ledger.saga, Reopened(datetime.now(UTC), reopened))
             known = replace(known, cause=known.cause or cause)
-            handover = known.handover(await ledger.options(client, options or SagaOptions()))
+            handover = known.handover(await ledger.options(client, options))
             is_delivered = await start_segment(client, segments, handover, task_queue=task_queue)
         if is_delivered:
             return
@@ -221,7 +221,7 @@ async def hand_back(client: Client, ledger: Ledger, request: HandBack) -> None:
             await if_found(handle.execute_update(HAND_BACK, request))
     elif ledger.saga.state in LASTING:
         # All steps are settled, so the segment needs neither them nor their tools.
-        handover = replace(ledger.saga, by_name={}).handover(await ledger.options(client, SagaOptions()))
+        handover = replace(ledger.saga, by_name={}).handover(await ledger.options(client, DEFAULT_OPTIONS))
         handover = handover.model_copy(update={"hand_back": request})
         await start_segment(client, segments, handover, state=ledger.saga.state or SagaState.KEPT)
         await after_first_round(client, *segments.name)

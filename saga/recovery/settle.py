@@ -37,7 +37,7 @@ from countermand.saga.history.segments import SAGA_RESET
 from countermand.saga.history.temporal_queries import SAGA_STATE, initial_state
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision, ResidualDecisionResult, ResidualsReport
 from countermand.saga.ledger.fold import is_news
-from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger, RevocationTrigger
+from countermand.saga.ledger.handover import HandBack, Handover, RecoveryTrigger, RevocationTrigger, is_caused_by
 from countermand.saga.ledger.steps import RecordedStep, StepName
 from countermand.saga.model.default_timeouts import REOPEN_LATER, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.ids import LATE, SETTLE_TYPE, SegmentId, saga_id_of
@@ -493,7 +493,7 @@ class SettleSaga:
             id=self._start.saga_id,
             state=state,
             cause=cause,
-            cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
+            cancelled=is_caused_by(CauseKind.CANCELLED, cause),
             steps=tuple(step.report() for step in self._steps),
             residuals=self._residuals.described(),
             pending=self._ledger.pending,

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import read_ledger
@@ -12,7 +12,7 @@ from countermand.saga.ledger.handover import RecoveryTrigger
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.reports import UNFINISHED, CauseKind, RollbackCause
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.send import needs_resuming, resume, start_segment
+from countermand.saga.recovery.send import DEFAULT_OPTIONS, needs_resuming, resume, start_segment
 
 UNDECLARED_MEMO = "countermand.undeclared"
 """The memo with the tools that have run outside a saga. Its steps know only those that ran before them."""
@@ -23,14 +23,14 @@ def needs_recovery(segments: Segments) -> bool:
     return segments.is_lost or needs_resuming(segments)
 
 
-async def recover(client: Client, saga_id: str, options: SagaOptions | None = None) -> bool:
+async def recover(client: Client, saga_id: str, options: SagaOptions = DEFAULT_OPTIONS) -> bool:
     """Start what a saga needs to reach its end; returns whether anything was started. Safe to call concurrently.
 
     Raises:
         ToolMissing: The saga ran a tool that this process does not have.
     """
     segments = await locate(client, saga_id)
-    return segments is not None and await recover_located(client, segments, options or SagaOptions())
+    return segments is not None and await recover_located(client, segments, options)
 
 
 async def recover_located(client: Client, segments: Segments, options: SagaOptions) -> bool:
@@ -39,7 +39,7 @@ async def recover_located(client: Client, segments: Segments, options: SagaOptio
     if not needs_recovery(segments) or await was_stopped(client, segments.writer):
         return False
     own = segments.own
-    if segments.later or own is None or own.status is None:
+    if segments.later or own is None:
         return await resume(client, segments)
 
     ledger = await read_ledger(client, segments)
@@ -50,7 +50,7 @@ async def recover_located(client: Client, segments: Segments, options: SagaOptio
     if missing := {step.tool for step in saga.steps if tools.find(step.tool) is None}:
         raise ToolMissing(*missing)
 
-    closed_as = own.status.name.lower()
+    closed_as = WorkflowExecutionStatus(own.raw_info.status).name.lower()
     reason = f"the saga's workflow was {closed_as}"
     undeclared = await own.memo_value(UNDECLARED_MEMO, [])
     cause = RollbackCause(kind=CauseKind.TERMINATED, message=reason, undeclared=tuple(undeclared))

@@ -119,9 +119,7 @@ class ClientCallTable:
 
     def named(self, identity: str) -> ClientCallState:
         """The call with this identity; a new one if no request has had it yet."""
-        if identity not in self._calls:
-            self._calls[identity] = ClientCallState(identity)
-        return self._calls[identity]
+        return self._calls.setdefault(identity, ClientCallState(identity))
 
     def find(self, identity: str) -> ClientCallState | None:
         """The call with this identity, for a query, which must change nothing."""

@@ -44,6 +44,7 @@ from countermand.runtime.client import options_of
 from countermand.saga.history.described_tools import tools_for
 from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.ledger.handover import is_caused_by
 from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
@@ -70,7 +71,7 @@ from countermand.saga.recovery.reconcile import ReconciliationReport, RepairRepo
 from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.saga_reader import SagaDetail, SagaNotFound, read_saga
 from countermand.saga.recovery.send import after_first_round, decide
-from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stuck_workflows
+from countermand.saga.recovery.stuck import SagaBacklog, StuckWorkflow, read_backlog, stuck_workflows
 from countermand.saga.workflows.model_calls import usage_in
 from countermand.servers.access.users import account_of
 from countermand.settings import Settings
@@ -126,9 +127,12 @@ async def _sweep_once(client: Client, saga_id: str | None, *, as_json: bool) -> 
 async def _show_status(client: Client, *, as_json: bool) -> int:
     """Show the janitor's health, the stuck workflows and the unfinished rollbacks, and return the exit code."""
     janitor = await janitor_health(client)
+    stuck: list[StuckWorkflow] = []
+    backlog = SagaBacklog()
     # Without a janitor, the namespace was never set up, and lacks the search attributes of these two queries.
-    stuck = await stuck_workflows(client) if janitor.last_sweep else []
-    backlog = await read_backlog(client) if janitor.last_sweep else SagaBacklog()
+    if janitor.last_sweep:
+        stuck = await stuck_workflows(client)
+        backlog = await read_backlog(client)
 
     if stuck or backlog.needs_attention:
         code = NEEDS_ATTENTION
@@ -285,7 +289,7 @@ async def _search(client: Client, scope: TenantScope | None, search: SagaQuery) 
 def _as_table(sagas: list[SagaListItem]) -> Table:
     table = Table("saga", "state", "user", "application", "started (UTC)", "what it did")
     for item in sagas:
-        is_revoked = item.cause is not None and item.cause.kind is CauseKind.REVOKED
+        is_revoked = is_caused_by(CauseKind.REVOKED, item.cause)
         tenant = "" if item.tenant == ANONYMOUS.tenant else f" ({item.tenant})"
         table.add_row(
             item.name,
