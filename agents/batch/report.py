@@ -151,10 +151,7 @@ def _outcome_totals(lines: list[BatchReportLine]) -> OutcomeTotals:
 
 
 def _total(amounts: Iterable[Amounts]) -> Amounts:
-    total = Counter[str]()
-    for amount in amounts:
-        total.update(amount)
-    return dict(total)
+    return dict(sum(map(Counter[str], amounts), Counter[str]()))
 
 
 async def report_line(client: Client, item: BatchItem, executions: Mapping[str, WorkflowExecution]) -> BatchReportLine:

@@ -155,8 +155,7 @@ class TurnResult(StoredModel):
 
     def reply_to(self, principal: Principal) -> CustomerReply | None:
         """The facts for the application's own text; None if we add no remark, or it is a rollback's notice."""
-        said = [message for message in self.messages if not _is_tool_error(message)] or [AIMessage("")]
-        last = said[-1]
+        last = self._said[-1]
         answer = "" if last.text == without_answer(self.saga).text else last.text
         english = self._in_english()
         if english == answer or self.ending is TurnOutcome.KEPT:
@@ -166,10 +165,14 @@ class TurnResult(StoredModel):
             answer=answer, is_cut=is_cut, open_until=self.open_until, english=english, principal=principal
         )
 
-    def _in_english(self) -> str:
+    @property
+    def _said(self) -> list[AnyMessage]:
         # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
-        said = [message for message in self.messages if not _is_tool_error(message)]
-        answer = _shown(said[-1]) if said else _NO_ANSWER
+        return [message for message in self.messages if not _is_tool_error(message)] or [AIMessage("")]
+
+    def _in_english(self) -> str:
+        said = self._said
+        answer = _shown(said[-1])
 
         if self.ending is TurnOutcome.KEPT and len(said) > 1:
             # The last message is our report. Nothing was undone, so the agent's own answer before it is shown too.

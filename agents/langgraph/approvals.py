@@ -48,12 +48,11 @@ _ID_LENGTH = 32
 _ENGLISH_ANSWERS = [("yes", "no"), ("y", "n")]
 
 _OTHER_ANSWERS = [
-    *[("ja", no) for no in ("nein", "nee", "nej", "nei")],
-    *[(yes, "no") for yes in ("sí", "sì")],
-    *[("oui", "non"), ("sim", "não"), ("tak", "nie"), ("ano", "ne"), ("igen", "nem"), ("kyllä", "ei"), ("da", "nu")],
-    *[("evet", "hayır"), ("да", "нет"), ("так", "ні"), ("ναι", "όχι"), ("نعم", "لا"), ("כן", "לא")],  # noqa: RUF001
-    *[("はい", "いいえ"), ("是", "否"), ("예", "아니요"), ("ya", "tidak")],
-]
+    ("ja", "nein"), ("ja", "nee"), ("ja", "nej"), ("ja", "nei"), ("sí", "no"), ("sì", "no"), ("oui", "non"),
+    ("sim", "não"), ("tak", "nie"), ("ano", "ne"), ("igen", "nem"), ("kyllä", "ei"), ("da", "nu"), ("ya", "tidak"),
+    ("evet", "hayır"), ("да", "нет"), ("так", "ні"), ("ναι", "όχι"), ("نعم", "لا"), ("כן", "לא"),  # noqa: RUF001
+    ("はい", "いいえ"), ("是", "否"), ("예", "아니요"),
+]  # fmt: skip
 """Yes and no in other languages. A pair counts only if the question offers it, since "ja" is also Polish for "I"."""
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")

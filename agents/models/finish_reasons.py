@@ -49,33 +49,20 @@ FINISH_REASONS: Mapping[FinishReason, str] = {
 }
 """The ``finish_reason`` to write into a partial response that looks complete, so that ``finish_of`` recognizes it."""
 
-_PROVIDER_REASONS: Mapping[FinishReason, tuple[str, ...]] = {
-    FinishReason.CUT: (
-        "length",
-        "incomplete",
-        "max_tokens",
-        "max_output_tokens",
-        "model_length",
-        "model_context_window_exceeded",
-    ),
-    FinishReason.BROKEN_OFF: ("error", "pause_turn", "malformed_function_call", "unexpected_tool_call", "load"),
-    FinishReason.FILTERED: (
-        "content_filter",
-        "content_filtered",
-        "guardrail_intervened",
-        "safety",
-        "recitation",
-        "language",
-        "blocklist",
-        "prohibited_content",
-        "spii",
-        "image_safety",
-    ),
-    FinishReason.REFUSED: ("refusal",),
-}
-"""The finish reasons, in lower case, by which providers report each kind of partial response."""
+_CUT = ("length", "incomplete", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded")
+_BROKEN_OFF = ("error", "pause_turn", "malformed_function_call", "unexpected_tool_call", "load")
+_FILTERED = (
+    "content_filter", "content_filtered", "guardrail_intervened", "safety", "recitation", "language", "blocklist",
+    "prohibited_content", "spii", "image_safety",
+)  # fmt: skip
 
-_FINISHES = {reason: finish for finish, reasons in _PROVIDER_REASONS.items() for reason in reasons}
+_FINISHES: Mapping[str, FinishReason] = {
+    **dict.fromkeys(_CUT, FinishReason.CUT),
+    **dict.fromkeys(_BROKEN_OFF, FinishReason.BROKEN_OFF),
+    **dict.fromkeys(_FILTERED, FinishReason.FILTERED),
+    "refusal": FinishReason.REFUSED,
+}
+"""The finish reasons, in lower case, by which providers report a partial response."""
 
 _NORMAL = re.compile(
     r"(stop|stop_sequence|stop_word|end|end_turn|eos|eos_token|finish|finished|complete|completed"
@@ -131,8 +118,7 @@ def refusal_of(response: AIMessage) -> str:
     """The text of a refusal that is separate from the response's text, as OpenAI sends it."""
     parts = [response.additional_kwargs.get("refusal")]
     if isinstance(response.content, list):
-        blocks = [block for block in response.content if isinstance(block, dict)]
-        parts += [block.get("refusal") for block in blocks if block.get("type") == "refusal"]
+        parts += [block.get("refusal") for block in response.content if isinstance(block, dict)]
     return " ".join(str(part) for part in parts if part)
 
 

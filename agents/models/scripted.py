@@ -356,7 +356,7 @@ class ScriptedModel(OfflineModel):
 
     def _check(self, where: str, expect: ScriptExpectation, messages: list[BaseMessage]) -> None:
         """Raise ``ScriptMismatch`` unless the conversation is as a step expects. ``where`` names the step."""
-        if expect.agent is not None and expect.agent != self.agent:
+        if expect.agent not in {None, self.agent}:
             raise ScriptMismatch(f"{where}: expected the agent {expect.agent}, got {self.agent or 'none'}")
 
         said = next((message.text for message in reversed(messages) if isinstance(message, HumanMessage)), "")
@@ -365,7 +365,7 @@ class ScriptedModel(OfflineModel):
 
         last = messages[-1] if messages else None
         last_tool = last.name if isinstance(last, ToolMessage) else None
-        if expect.last_tool is not None and expect.last_tool != last_tool:
+        if expect.last_tool not in {None, last_tool}:
             raise ScriptMismatch(f"{where}: expected a result of {expect.last_tool}, got {_describe_last(messages)}")
 
         offered = [str(tool["function"]["name"]) for tool in self.offered]

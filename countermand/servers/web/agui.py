@@ -15,6 +15,7 @@ from base64 import b64decode
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
 from ag_ui.core import (
     PROTOCOL_VERSION,
@@ -60,6 +61,7 @@ from countermand.servers.web import sessions
 from countermand.servers.web.actions import ApprovalInput, approve
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.events import open_topic
+from countermand.servers.web.sign_in import user_of
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import SagaView, StepView, as_json
 
@@ -113,12 +115,11 @@ class AgUiRun:
 
     async def events(self, accepted: AcceptedTurn) -> AsyncGenerator[BaseEvent]:
         """The events, from the start of the run until it has finished. The saga continues if no one reads them."""
-        thread_id = self.given.thread_id
-        run_id = self.given.run_id
-        yield RunStartedEvent(thread_id=thread_id, run_id=run_id, protocol_version=PROTOCOL_VERSION)
-        self._record_client_messages()
+        given = self.given
+        yield RunStartedEvent(thread_id=given.thread_id, run_id=given.run_id, protocol_version=PROTOCOL_VERSION)
+        told = self._read_client_messages(accepted)
         try:
-            async for update in _follow(self.call, accepted, self._told_of(accepted)):
+            async for update in _follow(self.call, accepted, told):
                 if isinstance(update, str):
                     for event in self._text_events(accepted, update):
                         yield event
@@ -132,24 +133,25 @@ class AgUiRun:
                     if self._answer_id:
                         yield TextMessageEndEvent(message_id=self._answer_id)
                     outcome = _outcome(update, interrupts)
-                    yield RunFinishedEvent(thread_id=thread_id, run_id=run_id, outcome=outcome, usage=_usage(update))
+                    yield RunFinishedEvent(
+                        thread_id=given.thread_id, run_id=given.run_id, outcome=outcome, usage=_usage(update)
+                    )
                     return
         except EXPECTED as error:
             _, message = describe(error)
             yield RunErrorEvent(message=message, code=type(error).__name__)
 
-    def _record_client_messages(self) -> None:
-        """Mark the calls and results in the client's messages as sent, so that a resumed run does not repeat them."""
+    def _read_client_messages(self, accepted: AcceptedTurn) -> str:
+        """Note the calls and results that the client has got before an interrupt, and return the turn's words."""
+        told = ""
         for message in self.given.messages:
             if isinstance(message, AssistantMessage):
                 self._calls_sent.update(call.id for call in message.tool_calls or ())
+                if message.id.startswith(f"{accepted.saga_id}:"):
+                    told += message.content or ""
             elif isinstance(message, ToolMessage):
                 self._results_sent.add(message.tool_call_id)
-
-    def _told_of(self, accepted: AcceptedTurn) -> str:
-        """The words of a turn that the client has got before an interrupt."""
-        answers = [message for message in self.given.messages if isinstance(message, AssistantMessage)]
-        return "".join(answer.content or "" for answer in answers if answer.id.startswith(f"{accepted.saga_id}:"))
+        return told
 
     def _interrupts(self, steps: dict[str, StepView]) -> list[Interrupt]:
         """Return the approvals for which a saga waits. A view may be older than the decisions that resumed this run."""
@@ -161,8 +163,7 @@ class AgUiRun:
 
     async def _say(self) -> AcceptedTurn:
         """Send the client's last user message. The session has the earlier ones already."""
-        user_messages = [message for message in self.given.messages if isinstance(message, UserMessage)]
-        content = user_messages[-1].content if user_messages else ""
+        content = next((each.content for each in reversed(self.given.messages) if isinstance(each, UserMessage)), "")
         parts = [TextPart(text=content)] if isinstance(content, str) else content
         text = "\n".join(part.text for part in parts if isinstance(part, TextPart))
         if not text.strip():
@@ -269,7 +270,8 @@ async def _follow(call: RequestContext, accepted: AcceptedTurn, streamed: str) -
     session = accepted.saga_id.rpartition("/")[0]
     sources = {"turns": await open_topic(call, f"session:{session}")}
     announced: set[str] = set()
-    async for change in call.site.topics.follow(sources, expires=call.user.expires):
+    check_user = partial(user_of, call.site, call.request)
+    async for change in call.site.topics.follow(sources, expires=call.user.expires, check=check_user):
         value = json.loads(change.value)
         if change.key == f"words/{accepted.saga_id}":
             # The value has all words so far. After a reconnection to Redis it begins again, and is skipped until it

@@ -90,17 +90,11 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -
 
 
 def _status(status: BatchStatus) -> JsonObject:
-    states: JsonObject = {state.value: count for state, count in status.states.items()}
     return {
-        "id": status.id,
+        **status.model_dump(mode="json", include={"id", "lines", "invalid", "running", "states", "paused"}),
         "title": status.title or status.id,
-        "lines": status.lines,
-        "invalid": status.invalid,
         "ended": status.ended,
-        "running": status.running,
         "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],
-        "states": states,
-        "paused": status.paused,
         "cancelled": status.cancelled,
         "taken": _amounts(status.taken),
         "returned": _amounts(status.returned),

@@ -67,15 +67,16 @@ class TopicState:
         if key in self._values and self._values[key].text == text:
             return
         self.version += 1
+        # The keys stay in the order of their last changes.
+        self._values.pop(key, None)
         self._values[key] = _VersionedJson(self.version, text)
         for page in self.pages:
             page.set()
 
     def since(self, version: int) -> list[TopicUpdate]:
         """The values that changed after a version, oldest change first."""
-        changed = [key for key, value in self._values.items() if value.version > version]
-        changed.sort(key=lambda key: self._values[key].version)
-        return [TopicUpdate(self.topic, key, self._values[key].text) for key in changed]
+        values = self._values.items()
+        return [TopicUpdate(self.topic, key, value.text) for key, value in values if value.version > version]
 
 
 TopicProducer = Callable[[TopicState], Awaitable[None]]
@@ -154,7 +155,7 @@ class TopicBroker:
         sources: Mapping[str, TopicSource],
         *,
         expires: float | None,
-        check: Callable[[], Awaitable[object]] | None = None,
+        check: Callable[[], Awaitable[object]],
     ) -> AsyncGenerator[TopicUpdate]:
         """Yield every value of some topics, then each value that changes, under the names given to the topics.
 
@@ -172,8 +173,7 @@ class TopicBroker:
             while True:
                 if time.monotonic() >= next_check:
                     next_check = time.monotonic() + RECHECK
-                    if check:
-                        await check()
+                    await check()
 
                 # Cleared before the topics are read, so that a change during a ``yield`` wakes this page again.
                 woken.clear()

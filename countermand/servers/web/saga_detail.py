@@ -162,8 +162,8 @@ async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]
     turn_start = await decode(converter, started.input, _TurnStartFields) if is_turn else _TurnStartFields()
 
     views = step_views(tools, steps, report, _attempts(events))
-    reads = {view.no for view in views if view.effect is EffectKind.READ}
-    writes = [step for step in steps if step.no not in reads]
+    effects = {view.no: view.effect for view in views}
+    writes = [step for step in steps if effects[step.no] is not EffectKind.READ]
     principal = steps[0].call.principal if steps else turn_start.principal
     view = SagaView(
         id=saga_id,

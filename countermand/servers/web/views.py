@@ -36,7 +36,6 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.tool_descriptor import describe_undo
-from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, ProbeAnswer
 from countermand.saga.records.search import amount_of, call_in_words, result_in_words
@@ -54,11 +53,16 @@ class UndoView(FrozenModel):
 
     state: CompensationStatus = CompensationStatus.NONE
     no: int | None = None
-    how: str
+    how: str = ""
     started: datetime | None = None
     ended: datetime | None = None
     verified: bool = False
     vouched_by: str = ""
+
+    def as_in(self, step: StepReport | RecordedStep) -> Self:
+        """Return the view with the state of a step's undo."""
+        fields = {"verified": step.verified, "vouched_by": step.vouched_by}
+        return self.model_copy(update={"state": step.compensation, "no": step.undo_no, **fields})
 
 
 class ReferencedObjectView(FrozenModel):
@@ -73,21 +77,21 @@ class StepView(FrozenModel):
 
     no: int
     tool: str
-    agent: str | None
-    rule: str
-    effect: EffectKind | None
-    args: JsonObject
+    agent: str | None = None
+    rule: str = ""
+    effect: EffectKind | None = None
+    args: JsonObject = Field(default={})
     about: str = ""
-    result: JsonObject | None
+    result: JsonObject | None = None
     returned: str = ""
-    message: str
-    outcome: CallOutcome | None
+    message: str = ""
+    outcome: CallOutcome | None = None
     attempts: int
-    probe: ProbeAnswer | None
-    money: str
-    started: datetime | None
-    ended: datetime | None
-    undo: UndoView
+    probe: ProbeAnswer | None = None
+    money: str = ""
+    started: datetime | None = None
+    ended: datetime | None = None
+    undo: UndoView = UndoView()
     approval: ApprovalRequest | None = None
     lock_wait: LockWait | None = None
     pending: PendingStep | None = None
@@ -181,15 +185,16 @@ def step_views(
 
     views: list[StepView] = []
     for no in sorted(calls):
-        view = _step_view(
-            tools,
-            no,
-            calls[no].tool,
-            recorded=in_history.get(no),
-            report=in_report.get(no),
-            approval=approvals.get(no),
-            attempts=attempts.get(no, 1),
-        )
+        # Each source overrides the earlier ones. The history has a step only once its call was scheduled.
+        view = StepView(no=no, tool=calls[no].tool, attempts=attempts.get(no, 1))
+        if tool := tools.find(view.tool):
+            view = view.model_copy(update={"effect": tool.effect, "undo": UndoView(how=describe_undo(tool))})
+        if no in approvals:
+            view = _with_approval(view, approvals[no])
+        if no in in_history:
+            view = _with_history(view, in_history[no], tools)
+        if no in in_report:
+            view = _with_report(view, in_report[no])
         views.append(
             view.model_copy(update={"lock_wait": lock_waits.get(no), "pending": pending.get(no, view.pending)})
         )
@@ -208,53 +213,15 @@ def _approvals_by_step(report: SagaReport, last_no: int) -> dict[int, ApprovalRe
     return by_step
 
 
-def _step_view(
-    tools: Toolset,
-    no: int,
-    name: str,
-    *,
-    recorded: RecordedStep | None,
-    report: StepReport | None,
-    approval: ApprovalRequest | None,
-    attempts: int,
-) -> StepView:
-    """Merge what is known of one step. The history has a step only once its call was scheduled."""
-    tool = tools.find(name)
-    # First, what is known without the history.
-    view = StepView(
-        no=no,
-        tool=name,
-        agent=report.agent if report else None,
-        rule=approval.rule if approval else "",
-        effect=tool.effect if tool else None,
-        args=without_secrets(approval.args) if approval else {},
-        result=None,
-        message="",
-        outcome=report.outcome if report else None,
-        attempts=attempts,
-        probe=None,
-        money=str(approval.cost) if approval and approval.cost else "",
-        started=None,
-        ended=None,
-        undo=_undo_view(tool, recorded, report),
-        approval=approval,
-        queued=report is not None and report.queued,
-    )
-    if recorded is None:
-        return view
-    return _with_history(view, recorded, tools, is_reported=report is not None)
+def _with_approval(view: StepView, approval: ApprovalRequest) -> StepView:
+    shown = {"rule": approval.rule, "args": without_secrets(approval.args), "money": str(approval.cost or "")}
+    return view.model_copy(update={"approval": approval, **shown})
 
 
-def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_reported: bool) -> StepView:
-    """Fill in what the history has of a step. Only for the outcome is the saga's report preferred."""
-    outcome = view.outcome
-    if not is_reported and recorded.ended:
-        outcome = recorded.outcome
+def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset) -> StepView:
+    # Once an undo has begun, the step's message and its ``pending`` are about that undo.
     undo_has_begun = bool(recorded.undo_no)
-    # A call is pending while its provider has accepted it, but has not finished. Once an undo has begun,
-    # ``recorded.pending`` is about that undo instead.
-    may_be_pending = view.outcome is None and not undo_has_begun
-    amount = amount_of(recorded, tools)
+    undo_times = {"started": recorded.undo_started, "ended": recorded.undo_ended}
     return view.model_copy(
         update={
             "agent": recorded.call.agent,
@@ -264,33 +231,28 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
             "about": call_in_words(recorded, tools),
             "returned": result_in_words(recorded),
             "message": without_detail(recorded.message),
-            "outcome": outcome,
+            "outcome": recorded.outcome if recorded.ended else None,
             "probe": recorded.probe,
-            "money": str(amount) if amount else view.money,
+            "money": str(amount_of(recorded, tools) or view.money),
             "started": recorded.started,
             "ended": recorded.ended,
-            "pending": recorded.pending if may_be_pending else None,
-            # Once an undo has begun, the message may be that undo's error.
+            "pending": None if undo_has_begun else recorded.pending,
             "refused": recorded.outcome is CallOutcome.REFUSED and not undo_has_begun,
+            "undo": view.undo.as_in(recorded).model_copy(update=undo_times),
         }
     )
 
 
-def _undo_view(tool: ToolSpec | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
-    how = describe_undo(tool) if tool else ""
-    # The report is the saga's current state, which the history may lag behind. Only the history has the times.
-    newest = report or recorded
-    if newest is None:
-        # The call waits for its approval, and is not a step yet.
-        return UndoView(how=how)
-    return UndoView(
-        state=newest.compensation,
-        no=newest.undo_no,
-        how=how,
-        started=recorded.undo_started if recorded else None,
-        ended=recorded.undo_ended if recorded else None,
-        verified=newest.verified,
-        vouched_by=newest.vouched_by,
+def _with_report(view: StepView, report: StepReport) -> StepView:
+    """Apply the saga's current state, which its history may lag behind."""
+    return view.model_copy(
+        update={
+            "agent": report.agent,
+            "outcome": report.outcome,
+            "queued": report.queued,
+            "pending": None if report.outcome else view.pending,
+            "undo": view.undo.as_in(report),
+        }
     )
 
 

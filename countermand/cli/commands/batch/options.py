@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 from typing import Annotated
 
-from cyclopts import Parameter
+from cyclopts import Parameter, validators
 
 from countermand.agents.batch.limits import MAX_CONCURRENCY
 
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch list'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
+
+_POSITIVE = Parameter(validator=validators.Number(gte=1))
 
 
 @Parameter(name="*")
@@ -16,12 +18,20 @@ Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per f
 class RunOptions:
     """The options that ``run`` and ``resume`` share."""
 
-    limit: Annotated[int | None, Parameter(help="Run only this many lines, show their results, and pause.")] = None
+    limit: Annotated[
+        int | None, _POSITIVE, Parameter(help="Run only this many lines, show their results, and pause.")
+    ] = None
     concurrency: Annotated[
-        int | None, Parameter(help=f"Lines at a time, 1 to {MAX_CONCURRENCY}. Default: 32; for resume, as before.")
+        int | None,
+        Parameter(
+            help=f"Lines at a time, 1 to {MAX_CONCURRENCY}. Default: 32; for resume, as before.",
+            validator=validators.Number(gte=1, lte=MAX_CONCURRENCY),
+        ),
     ] = None
     workers: Annotated[
-        int, Parameter(help="Processes that run your graph, such as one for each core. They share no memory.")
+        int,
+        _POSITIVE,
+        Parameter(help="Processes that run your graph, such as one for each core. They share no memory."),
     ] = 1
     stop_after_failures: Annotated[
         str | None,

@@ -1,7 +1,6 @@
 """What ``countermand batch run``, ``resume`` and ``cancel`` do: change a batch, serve its graph, and watch it."""
 
 import asyncio
-import re
 import sys
 import threading
 from collections.abc import AsyncGenerator, Generator, Sequence
@@ -10,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from pydantic import ValidationError
 from rich.text import Text
 from temporalio.client import Client
 from temporalio.service import RPCError
@@ -19,7 +19,6 @@ from countermand.agents.batch.amendments import BatchConflict, DuplicateLines, L
 from countermand.agents.batch.batch_file import BatchFile, read_batch
 from countermand.agents.batch.failures import read_failures
 from countermand.agents.batch.launch import STANDARD_INPUT, default_batch_id, start_file
-from countermand.agents.batch.limits import MAX_CONCURRENCY
 from countermand.agents.batch.lines import BatchInvalid, InvalidBatchLine
 from countermand.agents.batch.report import read_line
 from countermand.agents.batch.sheets import MAX_FILE_BYTES
@@ -372,10 +371,6 @@ def _show_first_requests(file: BatchFile, *, as_json: bool) -> None:
 
 def _settings_in(options: RunOptions) -> dict[str, object]:
     """The fields of ``BatchSettings`` that were given. Raises ``CommandError`` for an invalid value."""
-    if options.concurrency is not None and not 1 <= options.concurrency <= MAX_CONCURRENCY:
-        raise CommandError(f"--concurrency {options.concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
-    if options.limit is not None and options.limit < 1:
-        raise CommandError(f"--limit {options.limit}: use 1 or more", USAGE)
     stop_after = _stop_after(options.stop_after_failures)
     settings = {"limit": options.limit, "concurrency": options.concurrency, "stop_after": stop_after}
     return {name: value for name, value in settings.items() if value is not None}
@@ -400,10 +395,9 @@ def _stop_after(given: str | None) -> FailureThreshold | None:
     """Parse ``--stop-after-failures``: a positive number of lines, such as 20, or a percentage, such as 2.5%."""
     if given is None:
         return None
-    if re.fullmatch(r"\d{1,6}", given) and int(given) > 0:
-        return FailureThreshold(lines=int(given))
-    if re.fullmatch(r"\d{1,3}(\.\d+)?%", given):
-        percent = float(given.removesuffix("%"))
-        if 0 < percent <= 100:  # noqa: PLR2004 - percent
-            return FailureThreshold(percent=percent)
-    raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)
+    field = "percent" if given.endswith("%") else "lines"
+    try:
+        return FailureThreshold.model_validate({field: given.removesuffix("%")})
+    except ValidationError:
+        advice = "use a number of lines, or a percentage such as 5%"
+        raise CommandError(f"--stop-after-failures {given!r}: {advice}", USAGE) from None

@@ -25,8 +25,6 @@ class ExtraWorkers:
     @classmethod
     def checked(cls, selected: SelectedGraph | None, graph: str | None, workers: int) -> Self:
         """Apply the option ``--workers``. Raises ``CommandError`` if that is impossible."""
-        if workers < 1:
-            raise CommandError(f"--workers {workers}: use 1 or more", USAGE)
         if workers > 1 and (selected is None or selected.demo):
             advice = "name your graph with --graph, or add workers with 'countermand worker --queues batches'"
             raise CommandError(f"--workers {workers}: this command serves no graph: {advice}", USAGE)
