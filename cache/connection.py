@@ -331,13 +331,11 @@ def _sentinel(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisCl
     service, _, db = parts.path.removeprefix("/").partition("/")
     if not service:
         raise ValueError("the Sentinel service is missing: redis+sentinel://host:26379/SERVICE[/DB]")
-    options = _options(_first_host_url(scheme, parts, f"/{db or 0}"), socket_timeout)
     # The Sentinels supply the master's address.
-    for name in ("host", "port"):
-        options.pop(name, None)
+    options = _without(_options(_first_host_url(scheme, parts, f"/{db or 0}"), socket_timeout), "host", "port")
 
     # Sentinels have separate users, if any: don't send them the password of the data nodes.
-    sentinel_options = {name: value for name, value in options.items() if name not in {"username", "password", "db"}}
+    sentinel_options = _without(options, "username", "password", "db")
     sentinel = Sentinel(_hosts(parts, "sentinel"), sentinel_kwargs=sentinel_options)
     redis = sentinel.master_for(unquote(service), **options)
 
@@ -352,9 +350,7 @@ def _cluster(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisCli
     """Create a client of a cluster, which it discovers from any of the URL's hosts."""
     if parts.path not in {"", "/", "/0"}:
         raise ValueError(f"a cluster only has database 0, not {parts.path!r}")
-    options = _options(_first_host_url(scheme, parts, ""), socket_timeout)
-    for name in ("host", "port", "db"):
-        options.pop(name, None)
+    options = _without(_options(_first_host_url(scheme, parts, ""), socket_timeout), "host", "port", "db")
     nodes = [ClusterNode(host, port) for host, port in _hosts(parts, "cluster")]
     redis = RedisCluster(startup_nodes=nodes, **options)
     return RedisClient(redis, redis.aclose)
@@ -384,6 +380,10 @@ def _options(url: str, socket_timeout: float) -> dict[str, Any]:
         "socket_connect_timeout": socket_timeout,
     }
     return defaults | parsed
+
+
+def _without(options: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in names}
 
 
 def _first_host_url(scheme: str, parts: SplitResult, path: str) -> str:

@@ -505,10 +505,10 @@ class SqlCheckpointer(ThreadedCheckpointer):
         while checkpoint_id is not None:
             link = key | {"checkpoint": checkpoint_id}
             stored = connection.execute(select(_CheckpointRow.body, _CheckpointRow.base).filter_by(**link)).first()
-            if stored is None and chain:
-                raise UndecodableValue(f"checkpoint {key['checkpoint']} depends on {checkpoint_id}, which was deleted")
             if stored is None:
-                return None
+                if not chain:
+                    return None
+                raise UndecodableValue(f"checkpoint {key['checkpoint']} depends on {checkpoint_id}, which was deleted")
             chain.append(self._envelope.open(stored.body, _location_of(_CheckpointRow, link, stored.base)))
             checkpoint_id = stored.base
 

@@ -62,8 +62,7 @@ def failed_tool(report: SagaReport) -> str:
         return ""
     if report.cause.step_no is not None:
         return next((step.tool for step in report.steps if step.no == report.cause.step_no), "")
-    refused = [step.tool for step in report.steps if step.outcome is CallOutcome.REFUSED]
-    return refused[-1] if refused else ""
+    return next((step.tool for step in reversed(report.steps) if step.outcome is CallOutcome.REFUSED), "")
 
 
 async def current_report(

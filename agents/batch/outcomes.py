@@ -45,7 +45,12 @@ Amounts = dict[str, int]
 
 def money(amounts: Amounts) -> str:
     """Amounts in major units, such as 185.00 USD."""
-    return " + ".join(in_major_units(amount, currency) for currency, amount in amounts.items()) or "nothing"
+    return " + ".join(by_currency(amounts)) or "nothing"
+
+
+def by_currency(amounts: Amounts) -> list[str]:
+    """Each amount in major units."""
+    return [in_major_units(amount, currency) for currency, amount in sorted(amounts.items())]
 
 
 class MoneyMoved(FrozenModel):

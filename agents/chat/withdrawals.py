@@ -50,8 +50,11 @@ async def read_withdrawn_saga(client: Client, saga_id: str) -> WithdrawnSaga:
         return WithdrawnSaga(saga_id, is_open, effects=())
 
     residual_steps = {residual.step_no for residual in saga.residuals}
-    calls = [step for step in reversed(saga.steps) if step.tool != RESERVE_LIMIT]
-    writes = [step for step in calls if tools.named(step.tool).effect is not EffectKind.READ]
+    writes = [
+        step
+        for step in reversed(saga.steps)
+        if step.tool != RESERVE_LIMIT and tools.named(step.tool).effect is not EffectKind.READ
+    ]
     steps = [step for step in writes if step.no in residual_steps or step.in_effect]
 
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.

@@ -174,6 +174,7 @@ async def text_interrupt_for(
     approval: ApprovalRequest, summary: str, principal: Principal, renderer: NoticeRenderer | None
 ) -> Interrupt:
     """The interrupt that asks for an approval in sentences, which a customer may read. ``summary`` is its tool's."""
+    approval = _for_requester(approval)
     sentences = [_question(approval, summary), *_warnings(approval)]
     if approval.undo == NO_UNDO:
         sentences.append("This can't be undone.")
@@ -183,8 +184,7 @@ async def text_interrupt_for(
     else:
         sentences.append("Please answer yes or no.")
     facts = CustomerApproval(
-        # As in ``_warnings``, only an approver reads the current values.
-        request=approval.model_copy(update={"current": None}) if approval.requester else approval,
+        request=approval,
         may_repeat=approval.rule == REPEAT,
         is_irreversible=approval.undo == NO_UNDO,
         english=" ".join(sentences),
@@ -261,10 +261,15 @@ def _plain_decision(word: str, question: str) -> ReviewDecision | None:
 
 def _describe(approval: ApprovalRequest) -> str:
     """The text that a reviewer sees with a structured approval."""
-    sentences = [f"Approval {approval.id} ({approval.rule}).", *_warnings(approval)]
+    sentences = [f"Approval {approval.id} ({approval.rule}).", *_warnings(_for_requester(approval))]
     if approval.requester:
         sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")
     return " ".join([*sentences, f"Undo: {approval.undo}"])
+
+
+def _for_requester(approval: ApprovalRequest) -> ApprovalRequest:
+    """The values that a call would overwrite may be another customer's, so only its approver reads them."""
+    return approval.model_copy(update={"current": None}) if approval.requester else approval
 
 
 def _warnings(approval: ApprovalRequest) -> list[str]:
@@ -274,8 +279,7 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
         sentences.append("It may repeat an earlier call of this conversation, which may still be in effect.")
     # Each origin says from which untrusted text a sensitive argument comes.
     sentences += [f"{origin}." for origin in approval.origins]
-    if approval.current and not approval.requester:
-        # The values that the call would overwrite may be another customer's, so only its approver reads them.
+    if approval.current:
         sentences.append(f"The current values are {in_words(approval.current)}.")
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")

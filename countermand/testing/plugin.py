@@ -117,9 +117,9 @@ def _applications_imported_by(test_module: ModuleType) -> set[Countermand]:
     from countermand.application.client import Countermand
 
     values: list[object] = list(vars(test_module).values())
-    modules = [value for value in values if isinstance(value, ModuleType)]
-    for module in modules:
-        values.extend(vars(module).values())
+    for imported in vars(test_module).values():
+        if isinstance(imported, ModuleType):
+            values.extend(vars(imported).values())
 
     applications: set[Countermand] = set()
     for value in values:

@@ -161,15 +161,18 @@ class RecordedResponseCache(BaseCache):
         return best
 
     def _mismatch(self, recorded: RecordedModelCall, current: RecordedModelCall) -> _ModelCallMismatch:
-        recorded_call_ids = [message.call for message in recorded.after]
-        current_call_ids = [message.call for message in current.after]
-        recorded_text = "\n".join(message.text for message in recorded.after)
-        current_text = "\n".join(message.text for message in current.after)
+        recorded_call_ids, recorded_text = _what_precedes(recorded)
+        current_call_ids, current_text = _what_precedes(current)
         return _ModelCallMismatch(
             follows_other_tool_calls=recorded_call_ids != current_call_ids,
             in_other_node=recorded.node != current.node,
             has_other_text=not self._replacements.matches(recorded_text, current_text),
         )
+
+
+def _what_precedes(call: RecordedModelCall) -> tuple[Sequence[object], str]:
+    """The ids of the tool calls whose results a model call has read, and the text of all its new messages."""
+    return [message.call for message in call.after], "\n".join(message.text for message in call.after)
 
 
 def _placeholder_if_secret(name: str, argument: JsonValue) -> JsonValue:

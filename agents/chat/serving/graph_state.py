@@ -108,7 +108,7 @@ def _start_of_answer(messages: Sequence[BaseMessage], message_id: str) -> int:
     if not indexes:
         # A summary may have replaced the user's message.
         indexes = [index for index, message in enumerate(messages) if isinstance(message, HumanMessage)]
-    return indexes[-1] + 1 if indexes else 0
+    return max(indexes, default=-1) + 1
 
 
 def _without_artifact(message: AIMessage | ToolMessage) -> AnyMessage:

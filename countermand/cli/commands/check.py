@@ -77,14 +77,14 @@ async def check(
     if [bool(message), bool(inputs), bool(bundle)].count(True) != 1:
         raise CommandError("to run a conversation, pass one of -m TEXT, --input JSON and --bundle FILE", USAGE)
 
-    if bundle and configurable:
+    if bundle is None:
+        turns = message or [*map(_parsed, inputs)]
+        subject, context = _graph_and_context(chosen, user, configurable, is_chat=bool(message))
+    elif configurable:
         raise CommandError("a bundle has its own config: omit --configurable", USAGE)
-
-    turns = [bundle] if bundle else message or [_parsed(given) for given in inputs]
-    # A bundle has its own user and context, and its graph is loaded without an API key.
-    subject, context = (
-        (chosen, None) if bundle else _graph_and_context(chosen, user, configurable, is_chat=bool(message))
-    )
+    else:
+        # A bundle has its own user and context, and its graph is loaded without an API key.
+        turns, subject, context = [bundle], chosen, None
 
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)

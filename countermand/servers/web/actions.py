@@ -157,13 +157,12 @@ async def stop(call: RequestContext, given: SagaRefInput) -> JsonValue:
     client = call.site.client
     reason = f"stopped by {call.user.account}"
     turn = parse_turn_id(given.saga)
+    scope = call.user.scope(Permission.STOP)
     # An application may give its saga an id that looks like a turn of somebody else's conversation.
-    owner = turn and await ownership_of_conversation(client, turn[0])
-    if not (turn and owner and owner.may_control(call.user.scope(Permission.STOP))):
+    if turn and (owner := await ownership_of_conversation(client, turn[0])) and owner.may_control(scope):
+        await cancel_turn(client, *turn, reason)
+    else:
         await client.get_workflow_handle(given.saga).cancel(reason=reason)
-        return {}
-
-    await cancel_turn(client, *turn, reason)
     return {}
 
 

@@ -5,16 +5,15 @@ from collections import deque
 from contextlib import aclosing
 from typing import NamedTuple
 
-from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.failures import read_failures
+from countermand.agents.batch.outcomes import by_currency
 from countermand.agents.batch.state import BatchStatus
 from countermand.application.batch_list import find_batches
 from countermand.saga.model.access import Scope
 from countermand.saga.model.exception_formatting import without_detail
-from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
@@ -96,10 +95,6 @@ def _status(status: BatchStatus) -> JsonObject:
         "ended": status.ended,
         "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],
         "cancelled": status.cancelled,
-        "taken": _amounts(status.taken),
-        "returned": _amounts(status.returned),
+        "taken": [*by_currency(status.taken)],
+        "returned": [*by_currency(status.returned)],
     }
-
-
-def _amounts(amounts: dict[str, int]) -> list[JsonValue]:
-    return [in_major_units(amount, currency) for currency, amount in sorted(amounts.items())]

@@ -95,12 +95,10 @@ def _read_receipts(site: SiteContext, saga_id: str, tenant: str) -> list[_Receip
 def _checked_receipt(leaf: StoredLeaf, ring: Keyring) -> _ReceiptView:
     """Verify a leaf of the audit log against its signed receipt, and return its entries with what is wrong."""
     checked, findings = check_leaf(leaf.require_receipt(), leaf.entry_rows, leaf.number, ring)
-    return _ReceiptView(
-        leaf=leaf.number,
-        key=checked.receipt.key if checked else "",
-        problems=[finding.message for finding in findings],
-        entries=list(checked.entries) if checked else [],
-    )
+    problems = [finding.message for finding in findings]
+    if checked is None:
+        return _ReceiptView(leaf=leaf.number, key="", problems=problems, entries=[])
+    return _ReceiptView(leaf=leaf.number, key=checked.receipt.key, problems=problems, entries=list(checked.entries))
 
 
 async def download_log(call: RequestContext, _given: NoInput) -> Response:

@@ -223,13 +223,10 @@ def _bundled_saga(saga: SagaDetail, effects: Mapping[str, EffectKind], lookups: 
         has_failed_undo = any(step.undo == "failed" for step in steps)
         state = SagaState.NEEDS_ATTENTION if has_failed_undo else SagaState.COMPENSATED
 
-    return BundledSaga(
-        state=state,
-        cause=cause.kind if cause else None,
-        message=str(for_recording(cause.message)) if cause else "",
-        steps=tuple(steps),
-        lookups=tuple(lookups),
-    )
+    bundled = BundledSaga(state=state, steps=tuple(steps), lookups=tuple(lookups))
+    if cause is None:
+        return bundled
+    return bundled.model_copy(update={"cause": cause.kind, "message": str(for_recording(cause.message))})
 
 
 async def _lookups(events: Sequence[HistoryEvent], converter: DataConverter) -> list[BundledLookup]:

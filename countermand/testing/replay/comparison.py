@@ -166,8 +166,7 @@ class MessageComparison:
         is_same = partial(self.player.replacements.is_same_change, new_ids=ids_in(self.now.state_changes, results))
         writes = ", ".join(_title_of(step) for step in self.now.steps if step.outcome is not CallOutcome.REFUSED)
         problem = f"the providers' state differs after {writes or 'this message'}"
-        for finding in _different(problem, self.then.state_changes, self.now.state_changes, is_same):
-            yield finding.model_copy(update={"advice": _VOLATILE})
+        yield from _different(problem, self.then.state_changes, self.now.state_changes, is_same, _VOLATILE)
 
     def _is_same_call(self, old: _Call, new: _Call) -> bool:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
@@ -193,12 +192,12 @@ def line_of(step: BundledStep) -> str:
 
 
 def _different[T](
-    problem: str, then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]
+    problem: str, then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool], advice: str = ""
 ) -> Iterator[Finding]:
     """Yield a finding unless two lists have the same items, in any order."""
     missing, unexpected = _unmatched(then, now, is_same)
     if missing or unexpected:
-        yield Finding(problem=problem, diff=diff_of([*map(str, missing)], [*map(str, unexpected)]))
+        yield Finding(problem=problem, diff=diff_of([*map(str, missing)], [*map(str, unexpected)]), advice=advice)
 
 
 def _unmatched[T](then: Sequence[T], now: Sequence[T], is_same: Callable[[T, T], bool]) -> tuple[list[T], list[T]]:

@@ -261,12 +261,13 @@ class ReplayDriver:
         for index, (then, now) in enumerate(zip(self.bundle.messages, run.actual.messages, strict=True)):
             comparison = MessageComparison(self.bundle, then, now, run.actual.steps, run.player, run.undeclared)
             has_last_saga = bool(then.sagas) and then.sagas[-1] is self.bundle.sagas[-1]
+            located = partial(self._located, run, index)
             if has_last_saga and self.options.ending not in {None, then.sagas[-1].state}:
                 # What follows another ending is not comparable.
-                yield from (self._located(run, index, finding) for finding in comparison.differences_before_ending())
+                yield from map(located, comparison.differences_before_ending())
                 return
             findings = comparison.differences_without_saga() if run.is_plain else comparison.all_differences()
-            yield from (self._located(run, index, finding) for finding in findings)
+            yield from map(located, findings)
 
     def _changed_numbers(self, run: ReplayRun) -> Iterator[Finding]:
         """Yield a finding if a write returns another number, and nothing shows that this is a new id."""
@@ -393,15 +394,10 @@ def open_driver(
 @contextmanager
 def placeholder_keys(bundle: ReplayBundle) -> Generator[None]:
     """Set missing API key variables to a placeholder: a model's client needs a key, even if it sends no request."""
-    providers = {call.provider for call in bundle.model_calls}
-    names: set[str] = set()
-    for provider in providers:
-        # The provider ``google_genai`` reads GOOGLE_API_KEY.
-        for prefix in (provider, provider.partition("_")[0]):
-            # The providers come from a file, and not every text can be the name of a variable.
-            if prefix.isidentifier():
-                names.add(f"{prefix.upper()}_API_KEY")
-
+    # The provider ``google_genai`` reads GOOGLE_API_KEY.
+    prefixes = {prefix for call in bundle.model_calls for prefix in (call.provider, call.provider.partition("_")[0])}
+    # The providers come from a file, and not every text can be the name of a variable.
+    names = {f"{prefix.upper()}_API_KEY" for prefix in prefixes if prefix.isidentifier()}
     added = dict.fromkeys(names - os.environ.keys(), "not-needed")
     os.environ.update(added)
     try:

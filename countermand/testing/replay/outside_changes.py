@@ -50,9 +50,12 @@ def _changes_of_thread(runs: Sequence[RecordedRun]) -> Iterator[str]:
 
 
 async def _has_expired_approval(client: Client, events: Sequence[HistoryEvent]) -> bool:
-    by_id = {event.event_id: event for event in events}
-    fired = [by_id.get(event.timer_fired_event_attributes.started_event_id) for event in events]
-    summaries = [timer.user_metadata.summary for timer in fired if timer and timer.user_metadata.HasField("summary")]
+    fired = {event.timer_fired_event_attributes.started_event_id for event in events}
+    summaries = [
+        event.user_metadata.summary
+        for event in events
+        if event.event_id in fired and event.user_metadata.HasField("summary")
+    ]
     return APPROVAL_TIMER in await client.data_converter.decode(summaries)
 
 

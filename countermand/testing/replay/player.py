@@ -27,7 +27,7 @@ from pydantic import JsonValue
 from countermand.agents.langgraph.calls.tool_runner import running_tool
 from countermand.agents.langgraph.graph_tools import all_tools_in
 from countermand.agents.langgraph.internals import AnyGraph
-from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.task_positions import TaskPosition, first_difference
 from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedRun,
     RecordedToolCall,
@@ -368,7 +368,5 @@ def _restored(results: AnyResultSerializer, recorded: JsonObject) -> object:
 
 def _are_parallel(one: TaskPosition, other: TaskPosition) -> bool:
     """Whether two tasks run in parallel: the first segments in which their positions differ share a superstep."""
-    for segment, other_segment in zip(one, other, strict=False):
-        if segment != other_segment:
-            return segment.step == other_segment.step
-    return False
+    apart = first_difference(one, other)
+    return apart is not None and apart[0].step == apart[1].step

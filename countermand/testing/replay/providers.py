@@ -58,17 +58,16 @@ class RecordedProviders(ToolInterceptor):
         """Return an activity's recorded output, or run the activity if it is a real tool's or Countermand's own."""
         info = activity.info()
         step_id = STEP_ID.match(info.activity_id)
-        if step_id and not step_id["undo"]:
-            return await self._call(given, inner)
-
-        if step_id:
+        if step_id is None:
+            tool, _, kind = info.activity_type.rpartition(".")
+            if kind in {"probe", *LOOKUP_INPUTS} and not self._player.real.includes(tool):
+                return self._recorded_lookup(tool, kind, given)
+        elif step_id["undo"]:
             undo: UndoInput = input_of(given, UndoInput)
             if not self._player.real.includes(undo.tool):
                 return self._recorded_undo(undo)
         else:
-            tool, _, kind = info.activity_type.rpartition(".")
-            if kind in {"probe", *LOOKUP_INPUTS} and not self._player.real.includes(tool):
-                return self._recorded_lookup(tool, kind, given)
+            return await self._call(given, inner)
         return await super().around(given, inner)
 
     def _recorded_lookup(self, tool: str, kind: str, given: ExecuteActivityInput) -> object:

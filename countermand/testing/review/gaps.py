@@ -40,7 +40,7 @@ def review(graph: AnyGraph, sagas: Countermand) -> Review:
     promises: list[ToolPromises] = []
     for tool in inventory.tools:
         if tool.declared:
-            declared = _ToolReview(tool, tool.declared, inventory.options or TransactionOptions(), sagas)
+            declared = _ToolReview(tool, tool.declared, inventory.options, sagas)
             own = list(declared.questions())
             questions += own
             promises.append(declared.promises({Question[each.name.upper()] for each in own}))
@@ -57,12 +57,12 @@ def review(graph: AnyGraph, sagas: Countermand) -> Review:
 def _ask(
     question: Question, code: Iterable[str] = (), tool: ReviewedTool | None = None, evidence: str = ""
 ) -> OpenQuestion:
+    about = {"tool": tool.name, "place": tool.place} if tool else {}
     return OpenQuestion(
         name=question.name.lower(),
         is_required=question.is_required,
         question=question.text,
-        tool=tool.name if tool else "",
-        place=tool.place if tool else "",
+        **about,
         evidence=evidence,
         lines=tuple(code),
     )
@@ -85,7 +85,7 @@ class _GraphReview:
 
     def __init__(self, inventory: Inventory) -> None:
         self._inventory = inventory
-        self._options = inventory.options or TransactionOptions()
+        self._options = inventory.options
         self._is_chat = "messages" in inventory.graph.output_channels
 
     def questions(self) -> Iterator[OpenQuestion]:
@@ -93,25 +93,34 @@ class _GraphReview:
         options = self._options
         if not inventory.tools:
             yield _ask(Question.NO_TOOLS)
-        if inventory.options is None:
+        if not inventory.is_wrapped:
             returns = ', on_rollback="return"' if self._is_chat else ""
             code = ["from countermand import Countermand", 'sagas = Countermand(name="my-app")']
             yield _ask(Question.NOT_WRAPPED, [*code, f"agent = sagas.wrap(graph{returns})"])
 
-        undeclared = [tool for tool in inventory.tools if tool.kind == "undeclared"]
-        for tool in undeclared:
-            if tool.likely_kind != "read":
+        reads: list[str] = []
+        for tool in inventory.tools:
+            if tool.kind != "undeclared":
+                continue
+            if tool.likely_kind == "read":
+                reads.append(tool.name)
+            else:
                 yield _ask(Question.UNDECLARED, lines.decorator(tool), tool)
-        if reads := [tool.name for tool in undeclared if tool.likely_kind == "read"]:
+        if reads:
             names = [*map(lines.literal, dict.fromkeys([*options.reads, *reads]))]
             yield _ask(Question.READS, lines.as_arguments([lines.listed("reads", names)]))
 
         yield from self._pauses()
-        if self._is_chat and options.on_rollback == "raise":
+        if self._is_chat:
+            yield from self._about_the_chat()
+
+    def _about_the_chat(self) -> Iterator[OpenQuestion]:
+        options = self._options
+        if options.on_rollback == "raise":
             yield _ask(Question.ON_ROLLBACK, ['on_rollback="return",'])
-        if self._is_chat and options.rollback == "on_refusal":
+        if options.rollback == "on_refusal":
             yield _ask(Question.ROLLBACK, ['rollback="on_error",'])
-        if self._is_chat and inventory.graph.checkpointer and not options.keep_open:
+        if self._inventory.graph.checkpointer and not options.keep_open:
             yield _ask(Question.KEEP_OPEN, ["keep_open=timedelta(minutes=15),"])
 
     def _pauses(self) -> Iterator[OpenQuestion]:

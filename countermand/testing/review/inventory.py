@@ -117,12 +117,13 @@ class Inventory:
     """What a graph is made of.
 
     Attributes:
-        options: The arguments of its ``wrap``; None if it is not wrapped.
+        options: The arguments of its ``wrap``, or the defaults.
         pauses: The paths of the nodes whose code calls ``interrupt()``.
     """
 
     graph: AnyGraph
-    options: TransactionOptions | None
+    options: TransactionOptions
+    is_wrapped: bool
     tools: list[ReviewedTool] = field(default_factory=list[ReviewedTool])
     pauses: list[str] = field(default_factory=list[str])
     _graphs: set[int] = field(default_factory=set[int])
@@ -131,7 +132,7 @@ class Inventory:
     def of(cls, graph: AnyGraph) -> Inventory:
         """Search a graph's tool nodes, and what the code of its nodes and tools refers to."""
         wrapping = wrapping_of(graph)
-        inventory = cls(graph, wrapping.options if wrapping else None)
+        inventory = cls(graph, wrapping.options if wrapping else TransactionOptions(), is_wrapped=wrapping is not None)
         inventory._add_graph(graph, "", ())
         return inventory
 

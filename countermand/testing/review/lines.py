@@ -19,6 +19,8 @@ from countermand.tools.type_hints import hints_of
 _MOST_ARGUMENTS = 3
 """With more arguments than this, a suggested function gets ``**call.args``."""
 
+_ID = re.compile(r"(^|_)(id|no|number|ref|reference)$|Id$")
+
 _SHORTEST_WORDS = 4
 _LONGEST_WORDS = 40
 _WIDTH = 100
@@ -58,8 +60,8 @@ def as_arguments(options: Sequence[str], indent: str = "") -> list[str]:
 def restorable_options(tool: ReviewedTool) -> list[str]:
     """The options of an update. Its object is named by the arguments that look like ids, or else by the first."""
     names = list(tool.arguments)
-    ids = [name for name in names if re.search(r"(^|_)(id|no|number|ref|reference)$|Id$", name)]
-    keys = [name for name in ids if not name.startswith("new")][:1] or names[:1]
+    ids = [name for name in names if _ID.search(name) and not name.startswith("new")]
+    keys = (ids or names)[:1]
     noun = "_".join(_identifier(tool.name).split("_")[1:]) or "object"
     # Tools that change one object must give it one name, and they are more likely to share its id than their nouns.
     owner = re.fullmatch(r"(.+?)_?(id|Id)", "".join(keys))

@@ -52,12 +52,11 @@ class UserCode:
 
     def mentions(self, name: str) -> bool:
         """Whether the code has a global variable or an attribute of this name."""
-        return any(name in code.co_names for function in self.functions for code in _nested(function.__code__))
+        return any(name in code.co_names for code in self._codes)
 
     def texts(self) -> set[str]:
         """The string constants in the code."""
-        codes = [code for function in self.functions for code in _nested(function.__code__)]
-        return {constant for code in codes for constant in code.co_consts if isinstance(constant, str)}
+        return {constant for code in self._codes for constant in code.co_consts if isinstance(constant, str)}
 
     def configurable_keys(self) -> list[str]:
         """The keys that the code reads as in ``config["configurable"]["user"]``, or with ``get``."""
@@ -102,6 +101,10 @@ class UserCode:
         for function in self.functions:
             if definition := definition_of(function):
                 yield from ((function, node) for node in ast.walk(definition))
+
+    @property
+    def _codes(self) -> list[CodeType]:
+        return [code for function in self.functions for code in _nested(function.__code__)]
 
     def _follow(self, value: object) -> None:
         function, owner = function_of(value)

@@ -92,12 +92,11 @@ class BatchProgressDisplay:
 
     def _has_news(self, now: BatchStatus) -> bool:
         """Whether the batch has just paused or begun to wait, or has progressed and the last line is old enough."""
-        earlier_pause = self._last.paused if self._last else ""
+        earlier_pause, earlier_waits = (self._last.paused, self._last.waits) if self._last else ("", {})
         # Without running lines, the last line follows at once.
         if now.paused and now.running and now.paused != earlier_pause:
             return True
-        was_waiting = self._last is not None and bool(self._last.waits)
-        if now.waits and not was_waiting:
+        if now.waits and not earlier_waits:
             return True
         has_progressed = now.ended != self._ended_when_printed
         return has_progressed and monotonic() - self._printed_at >= _BETWEEN_LINES
@@ -190,11 +189,11 @@ def next_steps(now: BatchStatus, settings: BatchSettings) -> list[str]:
         steps.append(f"To correct the invalid lines: countermand batch report {now.id} --output result.xlsx")
     if now.paused:
         steps.append(f"To continue: {resume}")
-    if now.paused and now.states.keys() & FAILED:
-        steps.append(f"To also retry the failed lines: {resume} --retry-failed")
-    if now.paused and now.states.keys() & {TurnOutcome.COMMITTED, TurnOutcome.KEPT}:
-        revoke = f"countermand saga revoke --batch {now.id} {settings.graph_option}"
-        steps.append(f"To revoke the finished lines: {revoke}".rstrip())
+        if now.states.keys() & FAILED:
+            steps.append(f"To also retry the failed lines: {resume} --retry-failed")
+        if now.states.keys() & {TurnOutcome.COMMITTED, TurnOutcome.KEPT}:
+            revoke = f"countermand saga revoke --batch {now.id} {settings.graph_option}"
+            steps.append(f"To revoke the finished lines: {revoke}".rstrip())
     if now.states.get(TurnOutcome.REVOKED):
         steps.append(f"To run the revoked lines again: {resume} --retry-revoked")
     return steps

@@ -52,6 +52,7 @@ from countermand.cli.terminal.console import (
     OPEN,
     USAGE,
     CommandError,
+    JsonOutput,
     as_usage_error,
     confirm,
     one_line,
@@ -332,10 +333,14 @@ def _count(bad: Sequence[InvalidBatchLine]) -> str:
 
 def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool) -> None:
     for line in bad:
-        if as_json:
-            print_json({"bad": line})
-        else:
-            stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
+        _show_row({"bad": line}, f"{file}:{line.number}: {line.field}: {line.reason}", "red", as_json=as_json)
+
+
+def _show_row(fields: JsonOutput, text: str, style: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json(fields)
+    else:
+        stderr().print(one_line(text), style=style, soft_wrap=True)
 
 
 def _content_of(file: str) -> bytes:
@@ -361,10 +366,8 @@ def _show_first_requests(file: BatchFile, *, as_json: bool) -> None:
     """Let the user see what the rows have become."""
     valid = file.valid
     for line in valid[:_SHOWN_REQUESTS]:
-        if as_json:
-            print_json({"number": line.number, "id": line.shown_id, "request": line.text})
-        else:
-            stderr().print(one_line(f"{file.name}:{line.number}: {line.text}"), style="dim", soft_wrap=True)
+        fields = {"number": line.number, "id": line.shown_id, "request": line.text}
+        _show_row(fields, f"{file.name}:{line.number}: {line.text}", "dim", as_json=as_json)
     if len(valid) > _SHOWN_REQUESTS:
         remarks(as_json=as_json).print(f"and {counted(len(valid) - _SHOWN_REQUESTS, 'other request')}", style="dim")
 

@@ -98,17 +98,14 @@ class LiveStepDisplay:
 
 def _table(report: SagaReport) -> Table:
     """Lay out a saga's steps: number, tool, outcome, and the undo with its position in the rollback."""
-    pending_steps = {pending.step_no for pending in report.pending}
+    waiting = {pending.step_no: "waiting …" for pending in report.pending}
     watched_steps = {left.step_no for left in report.residuals if left.status is ResidualStatus.WATCHING}
     table = Table.grid(padding=(0, 2))
     for step in report.steps:
         outcome, colour = _OUTCOMES[step.outcome]
-        if step.outcome is None and step.queued:
-            # The call is in the outbox, and is sent only after the commit.
-            outcome = "queued"
-        elif step.outcome is None and step.no in pending_steps:
-            # The provider has accepted the call, and has not finished it yet.
-            outcome = "waiting …"
+        if step.outcome is None:
+            # A queued call is in the outbox until the commit. A waiting one is accepted, but not finished yet.
+            outcome = "queued" if step.queued else waiting.get(step.no, outcome)
 
         undo, undo_colour = _UNDOS[step.compensation]
         if undo and step.undo_no:
