@@ -6,10 +6,8 @@ weakly, since some are made for one request. Read their options here, but never 
 The tools that an application may run are in its ``ToolRegistry``.
 """
 
-import inspect
 import threading
 from dataclasses import dataclass, field
-from importlib.machinery import ModuleSpec
 from weakref import WeakValueDictionary
 
 from temporalio import workflow
@@ -27,8 +25,6 @@ class _NameEntry:
         is_composite: Whether any of them was a ``CompositeTool``.
         has_sensitive: Whether any of them has declared sensitive arguments.
         alive: The tools that still exist. A key is a tool's options as text, and its ``id``.
-        imported: The tools that were declared during the import of a module, each with that module. They are kept
-            alive, so that all processes have the same.
     """
 
     has_effect: bool = False
@@ -37,7 +33,6 @@ class _NameEntry:
     alive: WeakValueDictionary[tuple[str, int], ToolSpec] = field(
         default_factory=WeakValueDictionary[tuple[str, int], ToolSpec]
     )
-    imported: list[tuple[ModuleSpec, ToolSpec]] = field(default_factory=list[tuple[ModuleSpec, ToolSpec]])
 
 
 _names: dict[str, _NameEntry] = {}
@@ -62,34 +57,8 @@ def record(tool: ToolSpec, *, is_composite: bool = False) -> None:
         name.is_composite |= is_composite
         name.has_sensitive |= bool(tool.sensitive)
         name.alive[options, id(tool)] = tool
-        # Countermand's own tools have no functions of the application, which has to choose them.
-        if tool.site.functions and (module := running_import()):
-            name.imported.append((module, tool))
         for former in tool.formerly:
             _successors.setdefault(former, set()).add(tool.name)
-
-
-def running_import() -> ModuleSpec | None:
-    """The innermost module whose import runs the calling code, if there is one."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        module = frame.f_globals.get("__spec__")
-        if frame.f_code.co_name == "<module>" and _is_being_imported(module):
-            return module
-        frame = frame.f_back
-    return None
-
-
-def _is_being_imported(module: object) -> bool:
-    # Python has no public name for this. Without the private one, no tool would count as imported.
-    return getattr(module, "_initializing", False)
-
-
-def imported_tools(name: str) -> list[ToolSpec]:
-    """The tools with this name that finished imports have declared. One that goes on may be serving requests."""
-    with _lock:
-        imported = _names.get(name, _NameEntry()).imported
-        return [tool for module, tool in imported if not _is_being_imported(module)]
 
 
 def current_name(name: str) -> str:

@@ -2,28 +2,21 @@
 
 A step has only its tool's name, so a registered tool undoes the calls of all processes and users. A tool that was made
 for one request may hold that user's account, and must never be registered. The constructor and ``add`` take the
-application's word for that. Otherwise only module-level tools are registered. As in pickle, these are the tools that
-the module of their code, or of a callback, holds in a variable. A list counts too, if the tool's functions are all
-defined at the top of a module, and so can't hold a user's account::
-
-    sagas = Countermand()
+application's word for that. ``wrap`` may be called for each request, so it registers only module-level tools. As in
+pickle, these are the tools that the module of their code, or of a callback, holds in a variable. A list counts
+too, if the tool's functions are all defined at the top of a module, and so can't hold a user's account::
 
     @compensable(undo=cancel)
     def book(city): ...                                       # module-level
 
     def handle(user):
         sagas.wrap(create_agent(model, [make_tool(user)]))    # not registered
-
-An application that is created at startup, like this one, has all module-level tools of its process, and all that an
-import has declared. One that a test creates may have fakes with the same names, so it has only the module-level tools
-in its graphs' tool nodes, and those that it has called.
 """
 
 import inspect
 import logging
 from collections.abc import Iterable, Mapping
 from itertools import chain
-from types import FrameType
 from typing import cast
 from weakref import WeakValueDictionary
 
@@ -54,7 +47,6 @@ class ToolRegistry:
         self._discovered: dict[str, DeclaredTool] = {}
         self._ever_discovered = WeakValueDictionary[int, ToolSpec]()
         self._ambiguous: set[str] = set()
-        self._has_all_module_level_tools = False
         # The names of the tools that were discovered only by a call, and are in no wrapped graph.
         self._only_called: set[str] = set()
         self._warned: set[str] = set()
@@ -86,10 +78,6 @@ class ToolRegistry:
     def allow_replacements(self) -> None:
         """Let each added tool be added once more, as by a server's lifespan that runs again."""
         self._replaceable = set(self.added)
-
-    def include_module_level_tools(self) -> None:
-        """Find any tool that every process declares, wherever the application's code gets it from."""
-        self._has_all_module_level_tools = True
 
     def discover(self, tools: Iterable[DeclaredTool], *, at_startup: bool = False) -> None:
         """Register the module-level tools among these; all of them ``at_startup``, when there is no request yet."""
@@ -141,22 +129,12 @@ class ToolRegistry:
     def _find_later(self, name: str) -> DeclaredTool | None:
         if name in self.added:
             return self.added[name]
-        if self._has_all_module_level_tools and name not in self._discovered:
-            self._discover_by_name(name)
         declared = self._discovered.get(name)
         if declared is None or name in self._ambiguous:
             return None
         if any(self._could_be_confused(declared.declaration, other) for other in name_index.tools_named(name)):
             return None
         return declared
-
-    def _discover_by_name(self, name: str) -> None:
-        """Register the tool that every process declares under a name, unless there are several."""
-        tools = [*name_index.imported_tools(name), *filter(is_module_level, name_index.tools_named(name))]
-        if not tools or has_lifespan(newest := tools[-1]):
-            return
-        if all(tool is newest or _is_copy(tool, newest) for tool in tools):
-            self._accept(newest)
 
     def _could_be_confused(self, tool: ToolSpec, other: ToolSpec) -> bool:
         """Whether a step with a tool's name may be a call of another module-level tool.
@@ -206,11 +184,6 @@ class ToolRegistry:
                 tool.name,
                 _variable_in(module_of(tool) or {}, tool) or tool.name,
             )
-
-
-def is_startup_code(frame: FrameType) -> bool:
-    """Whether a running frame belongs to the application's script, or to an import."""
-    return frame.f_globals.get("__name__") in {"__main__", "__mp_main__"} or name_index.running_import() is not None
 
 
 def _check_stands_in_for(registered: ToolSpec, tool: ToolSpec) -> None:

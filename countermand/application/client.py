@@ -4,7 +4,6 @@
 # graph would otherwise take twice as long to start.
 
 import asyncio
-import sys
 import uuid
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -23,7 +22,7 @@ from countermand._env_file import load_env_file
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.langgraph.approvals import ApprovalForm
-from countermand.agents.langgraph.graph_tools import tools_in
+from countermand.agents.langgraph.graph_tools import tools_in, tools_used_by
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import (
     CommitCheck,
@@ -55,7 +54,6 @@ from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.pipeline.inner_calls import outer_attempt, outer_call
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
-from countermand.tools.registry import is_startup_code
 
 if TYPE_CHECKING:
     from countermand.agents.batch.report import BatchLineResult
@@ -75,8 +73,8 @@ class Countermand:
     Reports, batches and revocations have async variants, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
-        tools: The tools and toolsets to register, so that any process can undo their calls. Module-level tools
-            register themselves if this object is created in your script, or by an import. See also ``add``.
+        tools: The tools and toolsets to register, so that any process can undo their calls.
+            ``wrap`` registers the module-level tools of a graph's nodes itself. See also ``add``.
         name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
             it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
             same working folder, and the same values in variables like ``DATABASE_URL``. Set it in production.
@@ -114,8 +112,6 @@ class Countermand:
         self.settings = settings or Settings()
         self.activities = ToolActivities(Toolset(*tools))
         self.activities.listed = tuple(undo_context)
-        if is_startup_code(sys._getframe(1)):  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - it is documented
-            self.activities.registry.include_module_level_tools()
         # ``recorded`` also finds a request's own tool, but only for the saga that has called it.
         self.tools = Toolset(
             *tools, recorded=self.activities.find, registered=self.activities.registry.registered_later
@@ -251,7 +247,7 @@ class Countermand:
         )
         wrapped = wrap(graph, WrapArguments(self, self._begin, options, lambda: self._running_engine().run_throttle))
         if wrapping_of(wrapped):  # A test's mock has no tools.
-            self.activities.registry.discover(tools_in(wrapped).values())
+            self.activities.registry.discover(tools_used_by(wrapped))
         return wrapped
 
     @overload
@@ -393,7 +389,7 @@ class Countermand:
         from countermand.agents.chat.serving.graph_state import servable
 
         chat_graph = servable(graph, self._begin)
-        self.activities.registry.discover(tools_in(graph).values())
+        self.activities.registry.discover(tools_used_by(graph))
         served = self.describe(graph, name=name, policy=policy, configurable=configurable)
         engine = self._running_engine()
         hosted = HostedGraph(chat_graph, self._begin, self.graph_loop)

@@ -169,7 +169,6 @@ def _application_of(graph: object, module: str) -> Countermand:
     if applications:
         return applications.pop()
     sagas = Countermand()
-    sagas.activities.registry.include_module_level_tools()
     # No module holds this object, so it can't find its default name itself.
     sagas.task_queue = task_queue_of(name_after(Path(variables["__file__"]), sagas.settings), sagas.settings)
     return sagas

@@ -250,9 +250,7 @@ def test_pasted_decorators_judge_each_result_and_name_the_functions_to_write(rev
         "undo_book_table",
         "read_booking_fields, write_booking_fields",
     ]
-
-    with_namesakes = reviewed(source)
-    assert [each.tool for each in asked(with_namesakes, "not_registered")] == ["book_table", "update_booking"]
+    assert [each.tool for each in asked(report, "not_registered")] == ["book_table", "update_booking"]
 
 
 def test_the_tools_of_tasks_and_subagents_are_found(reviewed: Reviewer) -> None:

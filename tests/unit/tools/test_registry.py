@@ -214,25 +214,31 @@ def test_the_tools_of_one_factory_are_one_variant_of_their_name(new_tool: NewToo
 
 
 @pytest.mark.parametrize(
-    ("source", "is_registered"),
+    "node",
     [
-        ("book = new_tool()", True),
-        ("cache = {'alice': new_tool()}", False),
-        ("cache = [new_tool()]", False),
-        ("alice, bob = new_tool(), new_tool()", False),
+        "def node(state): return agent_with(book).invoke(state)",
+        "async def node(state): return [book(what) for what in state]",
+        "class Desk:\n    def node(self, state): book('seat')\nnode = Desk().node",
+        "tools = [book]\ndef node(state): ToolNode(tools).invoke(state)",
+        "by_name = {'book': book}\ndef node(state): by_name['book']('seat')",
     ],
 )
-def test_a_script_has_its_module_level_tools_but_none_of_one_user(
-    run_module: RunModule, new_tool: NewTool, source: str, *, is_registered: bool
+def test_wrap_registers_a_module_level_tool_that_a_node_names(run_module: RunModule, node: str) -> None:
+    module = run_module(f"book = new_tool()\n{node}\nsagas.wrap(chain(chain(node)))")
+
+    assert module["sagas"].tools.declared == [module["book"]]
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        "cache = {'alice': new_tool()}\ndef node(state): cache[state['user']]('seat')",
+        "cache = [new_tool()]\ndef node(state): cache[0]('seat')",
+        "alice, bob = new_tool(), new_tool()\ndef node(state): alice('seat')",
+        "book = new_tool()\ndef node(state): state['account'].book('seat')",
+    ],
+)
+def test_wrap_registers_no_tool_of_a_node_that_may_be_another_users(
+    run_module: RunModule, new_tool: NewTool, node: str
 ) -> None:
-    sagas = run_module(f"sagas = Countermand(name='app')\n{source}", __name__="__main__")["sagas"]
-
-    assert (sagas.tools.find(new_tool().name) is not None) == is_registered
-
-
-def test_a_tests_application_may_have_a_fake_of_a_module_level_tool(run_module: RunModule, new_tool: NewTool) -> None:
-    module = run_module("book = new_tool()")
-
-    module["sagas"].activities.registry.record_call(new_tool().declaration)
-
-    assert module["sagas"].tools.find(module["book"].name) is None
+    assert run_module(f"{node}\nsagas.wrap(chain(node))")["sagas"].tools.find(new_tool().name) is None
