@@ -9,23 +9,19 @@ LangGraph stores the results, errors, interrupts and resume values of tasks as a
 scratchpad holds its resume values, and the counters that number its interrupts, ``@task``s and subgraphs.
 """
 
-import asyncio
 import inspect
 import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import version
 from itertools import count
-from typing import Any, TypeGuard, cast, override
+from typing import Any, TypeGuard, cast
 from uuid import UUID
 
-from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import ToolMessage
-from langchain_core.runnables import RunnableWithFallbacks
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph import errors, func
 from langgraph._internal._config import ensure_config
@@ -89,9 +85,6 @@ _INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 
 _RUN_KEY_PREFIXES = ("__pregel", "checkpoint_")
 """The prefixes of the ``configurable`` keys that tie a graph to a run and its checkpoints."""
-
-_PASS_INTERRUPTS_ON = {"langgraph", "langchain", "langchain_core", "countermand", "concurrent", "asyncio"}
-"""The packages whose code lies between a task and its children."""
 
 _VALIDATES_RESUME_VALUES = hasattr(errors, "is_invalid_resume")
 """Whether an interrupt has a schema, and stays pending after an invalid resume value (LangGraph 1.2.15 and later)."""
@@ -340,10 +333,14 @@ class ConsumedResumeValues:
 
 
 class ScratchpadCounters:
-    """The counters with which LangGraph numbers the children of one task. See ``tracking/child_tasks.py``."""
+    """The counters with which LangGraph numbers the children of one task. See ``tracking/child_tasks.py``.
 
-    def __init__(self, configurable: dict[str, Any]) -> None:
-        self._configurable = configurable
+    Attributes:
+        task_id: The task's id.
+    """
+
+    def __init__(self, task_id: str, configurable: Mapping[str, Any]) -> None:
+        self.task_id = task_id
         # All attempts of the task share these objects, and no other task has them.
         scratchpad = configurable[_SCRATCHPAD]
         self._counters = {"task": scratchpad.call_counter, "graph": scratchpad.subgraph_counter}
@@ -351,24 +348,21 @@ class ScratchpadCounters:
         self._read = configurable[_READ]
 
     @classmethod
-    def of_starting_task(cls, task_id: str) -> ScratchpadCounters | None:
-        """The counters of a task, for the callback that reports its start.
+    def of_running_task(cls) -> ScratchpadCounters | None:
+        """The counters of the task whose code is running. A callback for the task's own start comes too early."""
+        config = var_child_runnable_config.get() or {}
+        configurable = config.get("configurable", {})
+        task_id = (config.get("metadata") or {}).get("langgraph_checkpoint_ns")
+        is_in_task = _SCRATCHPAD in configurable and _CALL in configurable
+        return cls(task_id, configurable) if task_id and is_in_task else None
 
-        A callback does not get the task's config, but the runnable that calls it has that as an argument. A later
-        callback would be too late: LangGraph has none for a ``@task`` whose result is stored.
-        """
-        frame = inspect.currentframe()
-        while frame is not None:
-            match frame.f_locals.get("config"):
-                case {"metadata": {"langgraph_checkpoint_ns": running}, "configurable": settings} if running == task_id:
-                    return cls(settings)
-                case _:
-                    frame = frame.f_back
-        return None
-
-    def replace(self, kind: ChildKind, draw: Callable[[], int]) -> None:
-        """Let ``draw`` give out the numbers of one kind."""
-        self._counters[kind]._counter = draw  # noqa: SLF001
+    def replace(self, kind: ChildKind, draw: Callable[[], int]) -> int:
+        """Let ``draw`` give out the numbers of one kind from now on, and return how many LangGraph has given out."""
+        counter = self._counters[kind]
+        own = counter._counter  # noqa: SLF001
+        counter._counter = draw  # noqa: SLF001
+        # LangGraph creates its counter at the first use. The next number that it gives is how many it has given.
+        return own() if own else 0
 
     def discard_output(self) -> None:
         """Drop what the task has returned. LangGraph stores none of it after an interrupt, but shows it as output."""
@@ -395,25 +389,6 @@ class ScratchpadCounters:
             return schedule(parent, number, called)
 
         call.keywords["schedule_task"] = schedule_reviewed
-
-    def watch_results(self, on_result: Callable[[], None]) -> None:
-        """Call ``on_result`` whenever the code of this attempt gets the result or the error of a ``@task``."""
-
-        def call_watched(*args: object, **kwargs: object) -> object:
-            future = self._call(*args, **kwargs)
-            if asyncio.isfuture(future):
-                # This runs only while the code awaits something.
-                future.add_done_callback(lambda _: on_result())
-                return future
-
-            def result(timeout: float | None = None) -> object:
-                on_result()
-                return Future.result(future, timeout)
-
-            future.result = result
-            return future
-
-        self._configurable[_CALL] = call_watched
 
 
 def running_runnable() -> UUID | None:
@@ -493,16 +468,6 @@ def is_breakpoint(error: errors.GraphInterrupt) -> bool:
     return not error.args[0]
 
 
-def was_caught(pause: errors.GraphInterrupt) -> bool:
-    """Whether an interrupt has reached the application's code, or ``with_fallbacks``.
-
-    A traceback begins at the last frame that its error has reached. Until somebody asks for the result of a ``@task``
-    or of a parallel subgraph, that is a frame of a library that keeps the error for later.
-    """
-    module: str = pause.__traceback__.tb_frame.f_globals.get("__name__", "") if pause.__traceback__ else __name__
-    return module == RunnableWithFallbacks.__module__ or module.partition(".")[0] not in _PASS_INTERRUPTS_ON
-
-
 def is_called(metadata: Mapping[str, Any]) -> bool:
     """Whether a task is a ``@task`` that another one has called. LangGraph ends the path of such a task with True."""
     return metadata["langgraph_path"][-1] is True
@@ -550,16 +515,6 @@ def _unsupported() -> CountermandError:
 def _trial_run() -> bool:
     """Whether a task that is interrupted and resumed shows what this module expects. Any release may change it."""
     seen: list[object] = []
-    found: list[Any] = []
-
-    class CounterFinder(BaseCallbackHandler):
-        raise_error = True
-
-        @override
-        def on_chain_start(self, *_: Any, metadata: Any = None, **run: Any) -> None:
-            if run["name"] == "outer":
-                found.append(ScratchpadCounters.of_starting_task(metadata["langgraph_checkpoint_ns"]))
-                found[-1].watch_results(partial(seen.append, "result"))
 
     def inner(state: MessagesState, config: RunnableConfig) -> MessagesState:
         metadata = config.get("metadata", {})
@@ -571,8 +526,9 @@ def _trial_run() -> bool:
         return 5
 
     @func.task
-    def called(word: str) -> tuple[str, str]:
-        return word, path_of(ensure_config().get("metadata", {}))
+    def called(word: str) -> str:
+        seen.append(path_of(ensure_config().get("metadata", {})))
+        return word
 
     def outer(state: MessagesState, config: RunnableConfig) -> None:
         resume_values = ConsumedResumeValues()
@@ -581,12 +537,11 @@ def _trial_run() -> bool:
         seen.append((resume_values.indexes, CHECKPOINTER in config.get("configurable", {})))
         seen.append(len(current_messages()))
         subgraph.invoke(state)
-        counters = found.pop()
-        counters.replace("task", count(4).__next__)
-        counters.replace("graph", count(7).__next__)
-        counters.review_tasks(review)
-        counters.discard_output()
-        seen.append(called("text").result())
+        if counters := ScratchpadCounters.of_running_task():
+            seen.append([counters.replace("task", count(4).__next__), counters.replace("graph", count(7).__next__)])
+            counters.review_tasks(review)
+            counters.discard_output()
+        called("text").result()
         for given in ({"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)
 
@@ -594,10 +549,7 @@ def _trial_run() -> bool:
         StateGraph(MessagesState).add_node(inner, cache_policy=CachePolicy()).add_edge(START, "inner").compile()
     )
     graph: Any = StateGraph(MessagesState).add_node(outer).add_edge(START, "outer").compile(InMemorySaver())
-    config: RunnableConfig = {
-        "configurable": {"thread_id": "trial", CACHE: InMemoryCache()},
-        "callbacks": [CounterFinder()],
-    }
+    config: RunnableConfig = {"configurable": {"thread_id": "trial", CACHE: InMemoryCache()}}
     with tracing_context(enabled=False):
         graph.invoke({"messages": ["first"]}, config)
         paused = graph.checkpointer.get_tuple(config)
@@ -607,9 +559,9 @@ def _trial_run() -> bool:
         ([0], True),  # The interrupt has index 0, and the task has the graph's checkpointer.
         1,  # The task can read the one message.
         (0, False),  # The first subgraph has the number 0, and its node is no ``@task``.
+        [0, 1],  # LangGraph's counters had numbered no ``@task``, and one subgraph.
         (4, "called", {"word": "text"}),  # The ``@task`` draws from our counter, and is reviewed.
-        "result",  # We learn when its caller asks for its result.
-        ("text", "called[5]"),  # It runs under the number from the review.
+        "called[5]",  # It runs under the number from the review.
         (7, False),  # The second subgraph draws from our counter. The third is answered from the cache.
     ]
     return shows_pause and seen == expected

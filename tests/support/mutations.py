@@ -56,7 +56,7 @@ AGENTS = {
     ),
     "a retry keeps the calls of its children": SeedMutation(
         10,
-        Change("agents/langgraph/tracking/child_tasks.py", "self._attempt.is_retry or _series_of", "_series_of"),
+        Change("agents/langgraph/tracking/child_tasks.py", "self._attempt.is_retry or not self._may", "not self._may"),
     ),
     "a failure begins no series": SeedMutation(
         77,

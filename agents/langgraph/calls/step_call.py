@@ -99,7 +99,9 @@ class StepCall:
             given = without_defaults(invocation.tool.declaration, args)
             transaction.calls.add_left_over(task.position, invocation.tool.name, given, refusal)
             raise ToolRefused(refusal)
-        task.check_not_paused()
+        if task.pause is not None:
+            # The task will run again. A call from its retry or its ``except`` clause would then be one too many.
+            raise GraphInterrupt(task.pause)
 
         self._transaction = transaction
         self._task = task
@@ -122,7 +124,6 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
             injected=injected_by_caller(invocation),
             outer_call_id=task.outer_call_ids.get(invocation.run_id, ""),
-            is_after_task=task.is_after_task,
         )
         self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # A new record has no description until ``_describe`` runs.

@@ -6,12 +6,10 @@ from dataclasses import dataclass, field
 from uuid import UUID
 
 from langchain_core.messages import AIMessage
-from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallSlot
-from countermand.agents.langgraph.internals import was_caught
-from countermand.agents.langgraph.task_positions import ChildTaskId, TaskPosition, child_of
+from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.saga_tool import ToolInvocation
@@ -43,8 +41,6 @@ class TaskContext:
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it or its children has paused the run. The task must then end with these
             interrupts, even if its code swallows them. The tuple is empty if a parallel task raises the request.
-        child_pauses: The interrupts with which its ``@task``s and subgraphs have ended.
-        task_rounds: The round in which it has started each ``@task``. A round ends when its code gets a result.
         outer_call_ids: By the LangChain run of a tool, the id of the model's call within whose tool it runs, if any.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
@@ -63,8 +59,6 @@ class TaskContext:
     initial_state: Mapping[str, object] = field(default_factory=dict[str, object])
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
-    child_pauses: dict[ChildTaskId, GraphInterrupt] = field(default_factory=dict[ChildTaskId, GraphInterrupt])
-    task_rounds: dict[ChildTaskId | None, int] = field(default_factory=dict[ChildTaskId | None, int])
     outer_call_ids: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
@@ -80,29 +74,11 @@ class TaskContext:
         """Record that a call has paused the run. The first interrupts count."""
         self.pause = self.pause or tuple(interrupts)
 
-    def check_not_paused(self) -> None:
-        """Raise ``GraphInterrupt`` if the task's code has gone on after an interrupt that was meant to end it.
-
-        The task will run again. A call or a child from its retry or its ``except`` clause would then be one too many.
-        """
-        if self.pause is not None:
-            raise GraphInterrupt(self.pause)
-        for caught in filter(was_caught, self.child_pauses.copy().values()):
-            raise GraphInterrupt(*caught.args)
-
     def lineage(self) -> list[TaskContext]:
         """This execution, and those around it."""
         if self.outer is None:
             return [self]
         return [self, *self.outer.lineage()]
-
-    def is_after_task(self, other: TaskPosition) -> bool:
-        """Whether a position is within a ``@task`` of an earlier round than this one, or than one around it."""
-        for caller in self.lineage():
-            own_round = caller.task_rounds.get(child_of(caller.position, self.position), 0)
-            if caller.task_rounds.get(child_of(caller.position, other), own_round) < own_round:
-                return True
-        return False
 
     def composite_call_of(self, invocation: ToolInvocation) -> CompositeCall | None:
         """The composite call whose own code makes a call, if there is one."""

@@ -52,16 +52,14 @@ def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
         # One node runs the agent's whole loop, and has asked its model between the two calls.
         return True
 
-    # The calls of a model's message are parallel, as is whatever their tools call.
-    is_in_other_tool = refused.outer_call_id not in {"", site.outer_call_id}
-    is_in_message = is_in_other_tool or (site.by_model and not site.is_inner)
     apart = first_difference(site.position, refused.position)
     if apart is None:
+        # The calls of a model's message are parallel, as is whatever their tools call.
+        is_in_other_tool = refused.outer_call_id not in {"", site.outer_call_id}
+        is_in_message = is_in_other_tool or (site.by_model and not site.is_inner)
         # One task has made both, one after the other. In a block, which has no position, a model's calls may be those
         # of several messages.
         return not (is_in_message and site.position)
-    if site.is_after_task(refused.position) and not is_in_message:
-        return True
 
     own, theirs = apart
     if own.graph != theirs.graph:

@@ -9,7 +9,7 @@ Whether it is ``running``, ``unclaimed`` or ``superseded`` is independent of tha
 running at once: its node has timed out, and the call's reply is still on its way.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -45,7 +45,6 @@ class CallSite:
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
         injected: The digests of the arguments that the calling code has injected.
         outer_call_id: The id of the model's call within whose tool it is made, if any.
-        is_after_task: Whether its code was started after a wait for the ``@task`` around a position.
     """
 
     position: TaskPosition
@@ -54,7 +53,6 @@ class CallSite:
     only_call: bool = False
     injected: dict[str, str] = field(default_factory=dict[str, str])
     outer_call_id: str = ""
-    is_after_task: Callable[[TaskPosition], bool] = lambda _: False
 
 
 class RefusalForm(FrozenModel):

@@ -40,8 +40,7 @@ class GraphRuns(BaseModel):
         resumed_by: The digests of the idempotency keys with which they were resumed.
         replays: Whether the run starts from a checkpoint of a run whose saga has committed.
         finishes: If 0.6 has resumed them after their pivot in this saga, the saga that has their earlier calls.
-        misnumbered: By task, the first number under which 0.6 has stored the result of another ``@task``.
-        requests: What children were asked after a failure; see ``tracking/child_tasks.py``.
+        misnumbered: Kept for ``tracking/child_tasks.py``, as are ``requests``.
     """
 
     paused: list[str] = []
@@ -88,7 +87,7 @@ class RunState:
     def is_empty(self) -> bool:
         """Whether it has nothing that a resumed run would need."""
         # Even without any call, these keep a resumed task from skipping a child, or from getting another's result.
-        knows_of_children = self.unfinished.waits_in_subgraph or self.graphs.requests
+        knows_of_children = self.unfinished.waits_in_subgraph or self.graphs.misnumbered or self.graphs.requests
         has_calls = any(not record.is_from_earlier_turn for record in self.calls.records)
         return not (has_calls or self.unfinished.stops or knows_of_children)
 

@@ -27,6 +27,10 @@ what it was asked, and no other child gets its result::
     or, if quote(7)
     was a fallback          0                                    1         stops: number 1 was asked something else
 
+One case remains. LangGraph shows a task's counters only to the callbacks of code within that task, and a stored
+``@task`` has no callback. So a resumed task may use stored results, fail, and be retried, all before its counters are
+found. Its first new ``@task`` then gets a wrong number, and a later resume is stopped if it may have used that number.
+
 The table of calls knows nothing of this. It sets the calls of all children aside when their parent starts, and this
 module gives back those of each child that the parent reaches.
 """
@@ -45,7 +49,7 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable
+from countermand.agents.langgraph.internals import ScratchpadCounters, is_breakpoint, running_runnable
 from countermand.agents.langgraph.table.call_table import Tasks
 from countermand.agents.langgraph.task_positions import ChildKind, ChildTaskId, child_of
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
@@ -56,6 +60,9 @@ _SERIES_LENGTH = 1_000_000
 
 _FIRST_AFTER_FAILURE = 1000
 """The series below this one are those of retries: a task's second attempt has series 1."""
+
+_UNSEEN_TASK = ChildTaskId("task", -1)
+"""Stands for a failed ``@task`` whose name and input we don't know. The next ``@task`` counts as its repeat."""
 
 
 class _ChildRequest(NamedTuple):
@@ -104,7 +111,7 @@ def _without_id(value: object) -> object:
     return (value.type, value.text) if isinstance(value, BaseMessage) else str(value)
 
 
-last_start: ContextVar[ChildTaskStart] = ContextVar("last_start", default=ChildTaskStart("", None))  # noqa: B039 - it is immutable
+last_start: ContextVar[ChildTaskStart] = ContextVar("last_start")
 """The runnable that the running code has started last. A subgraph draws its number right after its start."""
 
 
@@ -115,9 +122,9 @@ class _ParentTaskAttempt:
     Attributes:
         task: The parent's execution.
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
-        results: How often its code has got the result of a ``@task``.
         live: The children that the attempt has reached, and that have not failed.
         failed: The children that have failed.
+        paused: The children that have paused, with their interrupts.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
             any task, LangGraph has resumed an earlier run of it in place of running it (see ``parent_returned``).
@@ -125,14 +132,11 @@ class _ParentTaskAttempt:
 
     task: TaskContext
     number: int
-    results: int = 0
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
+    paused: dict[ChildTaskId, tuple[Interrupt, ...]] = field(default_factory=dict[ChildTaskId, tuple[Interrupt, ...]])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
-
-    def got_result(self) -> None:
-        self.results += 1
 
     @property
     def is_retry(self) -> bool:
@@ -164,33 +168,57 @@ class ChildTaskNumbering:
         self._requests = transaction.run_state.graphs.requests
         # A placeholder until ``begin_attempt``.
         self._attempt = _ParentTaskAttempt(TaskContext(), number=-1)
-        self._next: dict[ChildKind, int] = {"task": 0, "graph": 0}
+        # The next number of each kind. It is empty until we have replaced LangGraph's counters.
+        self._next: dict[ChildKind, int] = {}
         self._starts: dict[ChildTaskId, ChildTaskStart] = {}
         # The executions of the ``@task``s that have started.
         self._executions: dict[ChildTaskId, TaskContext] = {}
         # The children around which a runnable has failed.
         self._abandoned: set[ChildTaskId] = set()
+        # If a retry's counters were found too late: the numbers in series 0 that its ``@task``s have had since.
+        self._suspect_numbers: set[int] | None = None
         self._lock = threading.RLock()
 
-    def begin_attempt(self, task: TaskContext, counters: ScratchpadCounters | None) -> None:
+    def begin_attempt(self, task: TaskContext) -> None:
         """Record that the task starts, is resumed, or is retried."""
         with self._lock:
             self._attempt = _ParentTaskAttempt(task, self._attempt.number + 1)
+            # Until ``number_with`` has found LangGraph's counters, there is nothing to reset.
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt(kind)
 
             # A retry runs all its children again. A resumed task reaches another series only if it fails as before.
-            self._replace(lambda child: self._attempt.is_retry or _series_of(child) > 0)
+            self._replace(lambda child: self._attempt.is_retry or not self._may_continue(child))
 
-        if counters is None:
-            return
-        if not self._attempt.is_retry:
-            counters.replace("task", partial(self._draw, "task"))
-            counters.replace("graph", self._number_subgraph)
+    def number_with(self, counters: ScratchpadCounters) -> None:
+        """Replace LangGraph's counters with ours, unless that is done.
+
+        A subgraph has a callback before it draws its number, so this is in time for any subgraph. A ``@task`` has none,
+        so LangGraph may have numbered some of those already.
+        """
+        with self._lock:
+            if self._next:
+                return
+            self._next = {
+                "task": counters.replace("task", partial(self._draw, "task")),
+                "graph": counters.replace("graph", self._number_subgraph),
+            }
             counters.review_tasks(self._number_task)
-        counters.watch_results(self._attempt.got_result)
 
-    def task_started(self, child: ChildTaskId, task: TaskContext) -> None:
+            tasks_drawn = self._next["task"]
+            first_misnumbered = self._misnumbered.get(self._task_id)
+            if first_misnumbered is not None and tasks_drawn > first_misnumbered:
+                # LangGraph has already given out a number under which another ``@task``'s result is stored.
+                self._stop_misnumbered()
+
+            if tasks_drawn and self._attempt.is_retry:
+                # The failed attempt may have used stored results, and this one has then counted on from their numbers.
+                # It is too late for those, but the next ``@task`` can still begin a series.
+                self._suspect_numbers = set()
+                self._attempt.unrepeated.add(_UNSEEN_TASK)
+            self._reach_unseen_tasks(tasks_drawn)
+
+    def task_started(self, child: ChildTaskId, task: TaskContext, start: ChildTaskStart) -> None:
         """Record that a ``@task`` starts."""
         with self._lock:
             if child in self._abandoned:
@@ -201,9 +229,24 @@ class ChildTaskNumbering:
                 return
 
             self._executions[child] = task
+            self._starts[child] = start
             self._attempt.live.add(child)
             # If this is the ``@task``'s own retry, its parent has not seen it fail, and will not repeat it.
             self._attempt.unrepeated.discard(child)
+
+            # A retry's ``@task`` is in series 0 only if LangGraph has numbered it before we found the counters.
+            if self._suspect_numbers is not None and _series_of(child) == 0:
+                self._suspect_numbers.add(child.number)
+                self._record_misnumbered(min(self._suspect_numbers))
+
+    def _record_misnumbered(self, lowest: int) -> None:
+        """Record the lowest number of a retry's ``@task``s, which LangGraph assigned before we had its counters."""
+        if lowest > 0:
+            self._misnumbered[self._task_id] = lowest
+            return
+        # The retry has counted from 0, so the failed attempt took no number after all.
+        self._misnumbered.pop(self._task_id, None)
+        self._attempt.unrepeated.discard(_UNSEEN_TASK)
 
     @property
     def subgraphs(self) -> list[int]:
@@ -222,9 +265,20 @@ class ChildTaskNumbering:
             return 0
         return drawn.number
 
+    def parent_stopped(self) -> None:
+        """Record that the task has paused or returned. Without any callback, it has used only stored results."""
+        with self._lock:
+            if not self._next:
+                self._reach_unseen_tasks(_SERIES_LENGTH)
+
     def parent_returned(self) -> None:
         """Record that the task has returned, and fail the transaction if its result may be wrong."""
-        if self._attempt.may_be_skipped & self._attempt.live:
+        self.parent_stopped()
+        attempt = self._attempt
+        if self._task_id in self._misnumbered and not self._next:
+            # The task has used only stored results, and we can't tell whether the misnumbered one was among them.
+            self._stop_misnumbered()
+        if attempt.may_be_skipped & attempt.live:
             # In a retry, LangGraph resumes the last run of a subgraph with a memory, and drops the new input.
             self._stop("was retried, and its subgraph has run no node: run that subgraph in a node without a retry")
 
@@ -239,13 +293,13 @@ class ChildTaskNumbering:
     def open_interrupts(self) -> tuple[Interrupt, ...] | None:
         """The interrupts of the running attempt's children; None if none has paused. A breakpoint has no interrupt."""
         with self._lock:
-            pauses = self._attempt.task.child_pauses.values()
-            return tuple(chain.from_iterable(pause.args[0] for pause in pauses)) if pauses else None
+            paused = self._attempt.paused
+            return tuple(chain.from_iterable(paused.values())) if paused else None
 
     def set_paused(self, child: ChildTaskId, pause: GraphInterrupt) -> None:
         """Record that a child has no result which another could get, so its input may differ in a resumed task."""
         with self._lock:
-            self._attempt.task.child_pauses[child] = pause
+            self._attempt.paused[child] = () if is_breakpoint(pause) else tuple(pause.args[0])
         key = self._key_of(child)
         if recorded := self._requests.get(key):
             self._requests[key] = _ChildRequest(*recorded)._replace(input="")
@@ -271,7 +325,7 @@ class ChildTaskNumbering:
         If no earlier attempt has run a child of this kind, no stored result is in the way. The attempt then keeps
         LangGraph's own numbers, and with them a subagent's memory.
         """
-        has_run_such_child = any(child.kind == kind for child in self._starts)
+        has_run_such_child = self._next[kind] != 0 or any(child.kind == kind for child in self._starts)
         if not has_run_such_child:
             return 0
         return self._attempt.number * _SERIES_LENGTH
@@ -294,11 +348,17 @@ class ChildTaskNumbering:
     def _number(self, drawn: ChildTaskId, start: ChildTaskStart) -> int:
         """Decide the number of the child that the task is about to run: the one that was drawn, or a new one."""
         with self._lock:
-            self._attempt.task.check_not_paused()
-            for paused, pause in self._attempt.task.child_pauses.items():
-                # The equal of a child that has asked may be its retry. Other children may ask at the same time.
+            if self._attempt.task.pause is not None:
+                # A call waits, as for an approval, so the task will run again. This child may be the retry of code that
+                # has taken the pause for an error. If it is a sibling, it loses nothing by starting later.
+                raise GraphInterrupt(self._attempt.task.pause)
+            for paused, interrupts in self._attempt.paused.items():
+                # The same goes for the equal of a child that has asked. Other children may ask at the same time.
                 if self._is_repeat_of(paused, drawn.kind, start):
-                    raise GraphInterrupt(*pause.args)
+                    raise GraphInterrupt(interrupts)
+            if drawn.kind == "task" and drawn.number == self._misnumbered.get(self._task_id):
+                # Another ``@task``'s result is stored under this number.
+                self._attempt.unrepeated.add(_UNSEEN_TASK)
             repeats_failure = any(self._is_repeat_of(each, drawn.kind, start) for each in self._attempt.unrepeated)
             needs_series = repeats_failure or self._is_for_another(drawn, start)
             child = self._begin_series(drawn) if needs_series else drawn
@@ -319,16 +379,14 @@ class ChildTaskNumbering:
             # In a resumed run, a subgraph may rightly run no node, because its result is stored.
             if attempt.is_retry and _series_of(child) == 0 and not self._may_be_resumed:
                 attempt.may_be_skipped.add(child)
-        else:
-            attempt.task.task_rounds[child] = attempt.results
 
         # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
         attempt.live.add(child)
-        self._reach(child)
+        self._reach(lambda other: other == child)
 
     def _is_repeat_of(self, earlier: ChildTaskId, kind: ChildKind, start: ChildTaskStart) -> bool:
-        """Whether an earlier child had the kind, name and input of a new one."""
+        """Whether an earlier child had the kind, name and input of a new one, or we don't know."""
         return earlier.kind == kind and self._starts.get(earlier, start).request() == start.request()
 
     def _is_for_another(self, drawn: ChildTaskId, start: ChildTaskStart) -> bool:
@@ -337,8 +395,6 @@ class ChildTaskNumbering:
         That can happen if the task had other failures before its pause than it has now. If the names differ, the new
         child is clearly another one. If only the inputs differ, we can't tell, and fail the transaction.
         """
-        if drawn == ("task", self._misnumbered.get(self._task_id)):
-            return True
         stored = self._requests.get(self._key_of(drawn))
         if stored is None:
             # No child has had this number after a failure.
@@ -383,6 +439,12 @@ class ChildTaskNumbering:
 
     # Updating the table of calls.
 
+    def _may_continue(self, child: ChildTaskId) -> bool:
+        """Whether a resumed task reaches a child if nothing fails: one in series 0, before any misnumbered task."""
+        if child.kind == "task" and self._task_id in self._misnumbered:
+            return child.number < self._misnumbered[self._task_id]
+        return child.number < _SERIES_LENGTH
+
     def _within(self, is_chosen: Callable[[ChildTaskId], bool]) -> Tasks:
         """Choose the tasks within some of the children."""
         parent = self._attempt.task.position
@@ -394,14 +456,15 @@ class ChildTaskNumbering:
         self._calls.share(self._within(is_left), parent, are_replaced=True)
         self._transaction.run_state.unfinished.leave_children(parent, is_left)
 
-    def _reach(self, child: ChildTaskId) -> None:
-        """Give back the calls of a child that the task runs, or whose stored result it uses."""
+    def _reach_unseen_tasks(self, count: int) -> None:
+        """Reach the first ``@task``s. No callback shows that LangGraph has given a resumed task their results."""
+        if not self._attempt.is_retry:
+            self._reach(lambda child: child.kind == "task" and child.number < count and self._may_continue(child))
+
+    def _reach(self, is_reached: Callable[[ChildTaskId], bool]) -> None:
+        """Give back the calls of the children that the task runs, or whose stored results it uses."""
         # No code will use the result of a left-over task, so its children must not take calls away from a retry.
-        claimed_twice = (
-            None
-            if self._attempt.task.is_left_over
-            else self._calls.give_back(self._within(lambda other: other == child))
-        )
+        claimed_twice = None if self._attempt.task.is_left_over else self._calls.give_back(self._within(is_reached))
         if claimed_twice:
             self._transaction.fail(
                 CountermandError(
@@ -422,6 +485,12 @@ class ChildTaskNumbering:
         self.set_failed(child)
         self._calls.code_failed(self._within(lambda other: other == child))
         self._transaction.run_state.unfinished.leave_children(self._attempt.task.position, lambda other: other == child)
+
+    def _stop_misnumbered(self) -> None:
+        self._stop(
+            "was resumed, retried and resumed again, and LangGraph may have mixed up the results of its @tasks: move "
+            "the code that failed into a @task of its own"
+        )
 
     def _stop(self, what_node_did: str) -> None:
         """Fail the transaction, with a message that begins with the name of the task's node."""

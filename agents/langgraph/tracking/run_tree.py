@@ -38,9 +38,9 @@ class TaskAttempt:
         caller: The task that has called it, if it is a ``@task``.
         children: The ``@task``s and subgraphs of all its task's attempts.
         may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
-        counters: LangGraph's objects of its task.
         detached: How many graphs with a thread of their own the attempt has run.
         error: What the attempt has raised.
+        counters: LangGraph's objects of its task, once a callback from within that has shown them.
     """
 
     id: str
@@ -53,9 +53,9 @@ class TaskAttempt:
     caller: TaskAttempt | None
     children: ChildTaskNumbering
     may_call: Sequence[str]
-    counters: ScratchpadCounters | None
     detached: int = 0
     error: BaseException | None = None
+    counters: ScratchpadCounters | None = None
 
     @property
     def is_in_handler(self) -> bool:

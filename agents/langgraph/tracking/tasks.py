@@ -165,6 +165,7 @@ class TaskTracker(GraphCallbackHandler):
             attempt = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
         else:
             attempt = outer or self._attempts.get(task_id)
+            self._find_counters()
         self._runs.add(run_id, parent_run_id, attempt)
 
     @override
@@ -217,6 +218,7 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has failed, has paused, or has jumped to a parent graph."""
         attempt.error = error
         if isinstance(error, ParentCommand):
+            attempt.children.parent_stopped()
             self._handoffs.task_left_graph(attempt.agent_node, error)
         # The node returns no answers, so nothing shows which of those calls it has made.
         self._undeclared.record(attempt.graph, attempt.may_call)
@@ -252,7 +254,7 @@ class TaskTracker(GraphCallbackHandler):
     ) -> None:
         name = serialized["name"]
         self._notice_retry(parent_run_id, kwargs.get("tags"))
-        self._runs.add(run_id, parent_run_id, self._runs.task_around(parent_run_id), name, kwargs.get("tool_call_id"))
+        self._record_within_task(run_id, parent_run_id, name, kwargs.get("tool_call_id"))
         self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
         self._transaction.graph_tools.tool_started(name, metadata or {})
 
@@ -279,7 +281,7 @@ class TaskTracker(GraphCallbackHandler):
         self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
         # A retriever may run a graph or a declared tool, whose callbacks name it as their parent.
-        self._runs.add(run_id, parent_run_id, self._runs.task_around(parent_run_id))
+        self._record_within_task(run_id, parent_run_id)
         self._transaction.reads.record_read()
 
     @override
@@ -314,6 +316,7 @@ class TaskTracker(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         attempt = self._runs.task_around(parent_run_id)
+        self._find_counters()
         # LangChain marks the calls that its middleware makes for itself, as for a summary.
         if attempt is None or "lc_source" in (metadata or {}):
             return
@@ -399,6 +402,13 @@ class TaskTracker(GraphCallbackHandler):
             return None
         return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]])
 
+    def _record_within_task(
+        self, run_id: UUID, parent_id: UUID | None, tool: str = "", call_id: str | None = None
+    ) -> None:
+        """Register a LangChain run that belongs to the same task as its parent."""
+        self._runs.add(run_id, parent_id, self._runs.task_around(parent_id), tool, call_id)
+        self._find_counters()
+
     def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
         """Unblock the calls of the same message that are waiting for this one."""
         attempt = self._runs.task_around(run_id)
@@ -423,6 +433,7 @@ class TaskTracker(GraphCallbackHandler):
             graph = caller.graph
             position = (*caller.task.position, PositionSegment(CALLED, 0, path_of(metadata)))
             names = (*caller.path, node)
+            self._find_counters()
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id, step)
             graph.step = step
@@ -464,17 +475,14 @@ class TaskTracker(GraphCallbackHandler):
         )
         self._tasks[task_id] = task
         if caller:
-            caller.children.task_started(cast("ChildTaskId", position[-1].child), task)
+            caller.children.task_started(cast("ChildTaskId", position[-1].child), task, ChildTaskStart(node, inputs))
         if earlier:
             children = earlier.children
         else:
             children = ChildTaskNumbering(task_id, self._transaction, may_be_resumed=self.completion.continues)
-        counters = ScratchpadCounters.of_starting_task(task_id)
-        children.begin_attempt(task, counters)
+        children.begin_attempt(task)
 
-        attempt = TaskAttempt(
-            task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call, counters
-        )
+        attempt = TaskAttempt(task_id, task, graph, names, agent_node, run_id, parent_id, caller, children, may_call)
         self._attempts[task_id] = attempt
         return attempt
 
@@ -485,6 +493,18 @@ class TaskTracker(GraphCallbackHandler):
         after, at_most = self.superstep_shift
         self.superstep_shift = None
         self._calls.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+
+    def _find_counters(self) -> None:
+        """Pass LangGraph's counters for the running task's ``@task``s and subgraphs to ``ChildTaskNumbering``.
+
+        Only callbacks for code within a task can see those counters, so the start callbacks look for them.
+        """
+        counters = ScratchpadCounters.of_running_task()
+        if counters is None:
+            return
+        if attempt := self._attempts.get(counters.task_id):
+            attempt.counters = counters
+            attempt.children.number_with(counters)
 
     def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> TrackedGraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
@@ -567,6 +587,7 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
         attempt.graph.interrupted = True
+        attempt.children.parent_stopped()
         if caller := attempt.caller:
             caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
         self.interrupt_ids.update(raised.id for raised in interrupt.args[0])

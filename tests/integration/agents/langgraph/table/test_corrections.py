@@ -2,8 +2,6 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A model that corrects its refused call keeps its work, and the report lists what was replaced."""
 
-import asyncio
-from concurrent.futures import wait
 from contextlib import suppress
 from typing import Annotated, Any
 
@@ -99,78 +97,6 @@ def test_an_entrypoint_that_runs_the_agents_loop_takes_a_correction(
         sagas.wrap(agent).invoke(["go"])
 
     assert desk.booked == booked
-
-
-def booking_task(desk: Desk, *, returns_refusal: bool) -> Any:
-    @task
-    def book(what: str) -> object:
-        with suppress(*[ToolException] * returns_refusal):
-            return desk.book(what)
-        return None
-
-    return book
-
-
-@pytest.mark.parametrize("returns_refusal", [False, True])
-@pytest.mark.parametrize("asks_first", [False, True])
-def test_a_later_task_corrects_a_refusal(sagas: Countermand, *, returns_refusal: bool, asks_first: bool) -> None:
-    desk = Desk(alternatives=["what"])
-    book = booking_task(desk, returns_refusal=returns_refusal)
-
-    def node(_state: object) -> None:
-        with suppress(ToolException):
-            book("car").result()
-        book(interrupt("What else?") if asks_first else "van").result()
-
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
-    graph.invoke(GO, THREAD)
-    if asks_first:
-        graph.invoke(Command(resume="van"), THREAD)
-
-    assert desk.booked == ["van"]
-
-
-def test_a_task_that_was_started_without_a_look_at_a_refusal_does_not_correct_it(sagas: Countermand) -> None:
-    desk = Desk(alternatives=["what"])
-    book = booking_task(desk, returns_refusal=True)
-
-    def node(_state: object) -> None:
-        # The first task may end at any time, as it does here.
-        wait([first := book("car")])
-        for future in [first, book("van")]:
-            future.result()
-
-    with pytest.raises(SagaRolledBack, match="no cars"):
-        sagas.wrap(chain(node)).invoke(GO)
-
-    assert (desk.made, desk.booked) == (["van"], [])
-
-
-@pytest.mark.parametrize(("is_later", "booked"), [(True, ["van"]), (False, [])])
-async def test_an_async_task_corrects_only_one_that_was_awaited_before(
-    sagas: Countermand, *, is_later: bool, booked: list[str]
-) -> None:
-    desk = Desk(alternatives=["what"])
-    refused = asyncio.Event()
-
-    @task
-    async def book(what: str) -> None:
-        if what == "van":
-            await refused.wait()
-        with suppress(ToolException):
-            await desk.book.ainvoke({"what": what})
-        refused.set()
-
-    async def node(_state: object) -> None:
-        first = book("car")
-        if is_later:
-            await first
-        await asyncio.gather(first, book("van"))
-
-    with suppress(SagaRolledBack):
-        await sagas.wrap(chain(node)).ainvoke(GO)
-
-    assert (desk.made, desk.booked) == (["van"], booked)
 
 
 def planner(desk: Desk) -> Any:

@@ -340,57 +340,6 @@ def test_code_that_catches_a_childs_interrupt_still_asks_its_question(
     assert (desk.made, desk.booked) == (["seat", "room"], ["room", "seat"])
 
 
-@pytest.mark.parametrize("kind", ["task", "subgraph"])
-@pytest.mark.parametrize("fallback", ["call", "task", "subgraph", "with_fallbacks"])
-def test_code_that_catches_a_childs_interrupt_makes_no_fallbacks_call(
-    sagas: Countermand, desk: Desk, kind: str, fallback: str
-) -> None:
-    fly = as_child(kind, lambda _: desk.book(interrupt("Which flight?")) and None)
-
-    def take_train(_given: object) -> None:
-        desk.book("train")
-
-    def travel() -> object:
-        if fallback == "with_fallbacks":
-            return RunnableLambda(lambda _: fly()).with_fallbacks([RunnableLambda(take_train)]).invoke("Rome")
-        with suppress(Exception):
-            return fly()
-        return take_train(None) if fallback == "call" else as_child(fallback, take_train)()
-
-    assert (answer_all(sagas, travel, "flight"), desk.made, desk.booked) == ("committed", ["flight"], ["flight"])
-
-
-async def test_async_code_that_catches_a_tasks_interrupt_makes_no_fallbacks_call(
-    sagas: Countermand, desk: Desk
-) -> None:
-    @task
-    async def fly() -> object:
-        return await desk.book.ainvoke({"what": interrupt("Which flight?")})
-
-    async def travel(_state: object) -> None:
-        try:
-            await fly()
-        except Exception:  # noqa: BLE001 - as applications do
-            await desk.book.ainvoke({"what": "train"})
-
-    graph = sagas.wrap(chain(travel, checkpointer=InMemorySaver()), on_interrupt="hold")
-    for given in (GO, Command(resume="flight")):
-        await graph.ainvoke(given, THREAD)
-
-    assert desk.made == desk.booked == ["flight"]
-
-
-def test_a_node_makes_its_own_call_while_a_task_has_paused(sagas: Countermand, desk: Desk) -> None:
-    def node(_state: object) -> None:
-        wait([asking := task(lambda _: interrupt("Anything else?"))(None)])
-        desk.book("seat")
-        asking.result()
-
-    sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="commit").invoke(GO, THREAD)
-
-    assert desk.booked == ["seat"]
-
-
 def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
     @irreversible(approval="always")
     def pay(what: str) -> dict[str, int]:
@@ -480,7 +429,7 @@ def test_a_task_that_starts_after_another_has_paused_asks_its_own_question(sagas
     assert [asked.value for asked in paused["__interrupt__"]] == ["Meal?"]
 
 
-def test_a_task_does_not_get_the_result_of_another_after_a_resume_and_a_retry(sagas: Countermand, desk: Desk) -> None:
+def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:
     outages = [ConnectionError()]
 
     @task
@@ -497,10 +446,11 @@ def test_a_task_does_not_get_the_result_of_another_after_a_resume_and_a_retry(sa
 
     graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     graph.invoke(GO, THREAD)
-    while graph.invoke(YES, THREAD).get("__interrupt__"):
-        pass
+    with pytest.raises(CountermandError, match="resumed, retried and resumed again"):  # noqa: PT012 - older releases ask once more
+        while graph.invoke(YES, THREAD).get("__interrupt__"):
+            pass
 
-    assert desk.made == desk.booked == ["flight", "hotel"]
+    assert (desk.made, desk.booked) == (["flight"], [])
 
 
 @pytest.mark.parametrize(("how", "booked"), [("own loop", ["seat", "seat"]), ("with_retry", ["seat"])])
