@@ -69,6 +69,11 @@ class OutcomeTotals(FrozenModel):
     taken: Amounts
     returned: Amounts
 
+    @property
+    def net_taken(self) -> Amounts:
+        """What was taken and not returned."""
+        return dict(Counter(self.taken) - Counter(self.returned))
+
 
 class BatchReport(FrozenModel):
     """A batch's report; ``waiting`` counts the lines that have not ended."""

@@ -54,8 +54,8 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
     assert (status.code, json.loads(status.out)["states"]) == (3, {"committed": 2, "compensated": 1})
     report = await commands.run("batch", "report", batch)
     assert BatchReport.model_validate_json(report.out).total.taken == {"usd": 2 * 6_700}
-    nowhere = commands.folder / "nowhere" / "report.csv"
-    unwritten = await commands.run("batch", "report", batch, "--format", "csv", "--output", str(nowhere))
+    nowhere = commands.folder / "nowhere" / "report.html"
+    unwritten = await commands.run("batch", "report", batch, "--format", "html", "--output", str(nowhere))
     assert (unwritten.code, unwritten.err) == (1, f"error: {nowhere}: No such file or directory\n")
     captures = [one for one in await embedded_world.ledger() if one.operation == "payments.capture"]
     assert len(captures) == 2

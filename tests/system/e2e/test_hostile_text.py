@@ -48,7 +48,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
     yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
     yield "replay", "record", HOSTILE
     yield "replay", "run", HOSTILE
-    for form in ("json", "csv"):
+    for form in ("json", "html", "csv"):
         yield "batch", "report", f"{name}-batch", "--format", form
     yield (HOSTILE,)
 

@@ -1,4 +1,4 @@
-"""Untrusted text can't control a terminal, a spreadsheet or a log."""
+"""Untrusted text can't control a terminal, a browser, a spreadsheet or a log."""
 
 import csv
 import io
@@ -6,6 +6,7 @@ import json
 import logging
 import sys
 import unicodedata
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import given
@@ -14,10 +15,15 @@ from rich.console import ConsoleDimensions
 from rich.table import Table
 from rich.text import Text
 
+from countermand.agents.batch.failures import FailureGroup
+from countermand.agents.batch.report import BatchReport, BatchReportLine, OutcomeTotals
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.report import as_html
 from countermand.cli.commands.chat.display import show_answer
 from countermand.cli.terminal.console import MAX_LINE, in_json, one_line, print_json, stderr, stdout, visible
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.saga.model.csv_escaping import with_formulas, without_formulas
+from countermand.saga.model.reports import CauseKind, Residual, RollbackCause
 
 HOSTILE = "\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
 SHOWN = r"\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
@@ -111,6 +117,41 @@ def test_json_on_standard_output_is_escaped(capsys: pytest.CaptureFixture[str]) 
     assert control_characters(out) == ""
     assert json.loads(out) == {HOSTILE: "ü"}
     assert "ü" in out
+
+
+NOTHING = OutcomeTotals(lines=1, taken={}, returned={})
+REPORT = BatchReport(
+    batch="b",
+    began=datetime(2026, 1, 1, tzinfo=UTC),
+    ended=datetime(2026, 1, 2, tzinfo=UTC),
+    states={TurnOutcome.COMPENSATED: NOTHING},
+    total=NOTHING,
+    waiting=0,
+    failures=(FailureGroup(tool=HOSTILE, kind=CauseKind.BUG, lines=1, message=HOSTILE),),
+    lines=(
+        BatchReportLine(
+            number=1,
+            id=HOSTILE,
+            saga="b/1",
+            attempt=1,
+            state=TurnOutcome.COMPENSATED,
+            seconds=1.0,
+            tool=HOSTILE,
+            cause=RollbackCause(kind=CauseKind.BUG, message=HOSTILE),
+            residuals=(Residual(step_no=1, key="k", tool="t", message="=2+5" + HOSTILE),),
+            said=HOSTILE,
+            text="\t=cmd|' /C calc'!A0",
+            taken={},
+            returned={},
+        ),
+    ),
+)
+
+
+def test_a_report_is_safe_for_browsers() -> None:
+    page = as_html(REPORT)
+    assert control_characters(page) == ""
+    assert "\\u202eevil" in page
 
 
 @pytest.mark.parametrize("screen", [Screen, io.StringIO])

@@ -1,7 +1,9 @@
-"""What a batch's report tells: the sums of the sagas."""
+"""What a batch's report tells: the sums of the sagas, as JSON, as CSV and as a page that carries everything itself."""
 
 import asyncio
 import uuid
+from html.parser import HTMLParser
+from typing import override
 
 import pytest
 from langgraph.graph import MessagesState
@@ -14,6 +16,7 @@ from countermand.agents.batch.outcomes import money_moved
 from countermand.agents.batch.report import BatchReport, BatchReportLine, read_report, summarize
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.report import as_html
 from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
@@ -67,12 +70,46 @@ def test_the_totals_match_the_lines(report: BatchReport) -> None:
         SagaState.NEEDS_ATTENTION: 1,
     }
     total = report.total
-    assert (total.taken, total.returned) == ({"usd": 20_100}, {"usd": 6_700})
-    undone = report.states[TurnOutcome.COMPENSATED]
-    assert undone.taken == undone.returned == {"usd": 6_700}
+    assert (total.taken, total.returned, total.net_taken) == ({"usd": 20_100}, {"usd": 6_700}, {"usd": 13_400})
+    assert report.states[TurnOutcome.COMPENSATED].net_taken == {}
     (failures,) = report.failures
     assert (failures.tool, failures.kind, failures.lines) == ("register_domain_route", CauseKind.REFUSED, 2)
     assert report.waiting == 1
+
+
+class Page(HTMLParser):
+    """What a browser would find."""
+
+    def __init__(self, html: str) -> None:
+        super().__init__()
+        self.found: list[tuple[str, dict[str, str | None]]] = []
+        self.text = ""
+        self.feed(html)
+
+    @override
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.found.append((tag, dict(attrs)))
+
+    @override
+    def handle_data(self, data: str) -> None:
+        self.text += data
+
+
+def test_the_html_page_is_self_contained(report: BatchReport) -> None:
+    page = Page(as_html(report))
+    assert not [tag for tag, _ in page.found if tag in {"script", "link", "img", "iframe", "route"}]
+    assert not [attrs for _, attrs in page.found if attrs.keys() & {"src", "href", "onload"}]
+    assert [tag for tag, _ in page.found].count("rect") == 4
+    assert "134.00 USD" in page.text
+    assert "no <route> & no mail" in page.text
+    assert "countermand saga show b/l3" in page.text
+
+
+def test_the_html_page_of_a_batch_without_results_says_so(report: BatchReport) -> None:
+    empty = summarize("b", [], [], total=3)
+    assert "No line has finished" in as_html(empty)
+    assert "unfinished3100.0%" in Page(as_html(empty)).text
+    assert report.lines
 
 
 @pytest.mark.parametrize(
