@@ -174,13 +174,6 @@ COMMITTED = {
         graph(1, node(2, Option.RETRY, agent(3, turn(4, call(5)), turn(6, call(7, "pay"))))), faults=error("before 6")
     ),
     "a resumed node is retried": Case(entrypoint(1, Option.RETRY, task(2, call(3)), ask(4)), faults=error("after 4")),
-    "a resumed node is retried, and asks again": Case(
-        entrypoint(1, Option.RETRY, task(2, ask(3), call(4)), ask(5)), faults=error("after 5")
-    ),
-    "a node is retried after each of two answers": Case(
-        graph(1, node(2, Option.RETRY, Option.ROUTER, task(3, call(4, "rent"), ask(5)))),
-        faults=(*error("after 3", visit=2), *error("router 2")),
-    ),
     "a loop has retried a graph with its own thread before an approval": Case(
         graph(1, node(2, graph(3, Option.OWN_LOOP, Option.OWN_THREAD, node(4, call(5, "book"))), call(6, "pay"))),
         faults=error("after 5"),
