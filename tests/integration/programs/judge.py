@@ -419,7 +419,7 @@ class _Trial:
         remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept)
         residuals = report.residuals if report else ()
         listed = Counter(residual.tool for residual in residuals)
-        unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
+        unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED, ResidualStatus.WATCHING}
         sure = Counter(residual.tool for residual in residuals if residual.status not in unsure)
         if not sure <= remains <= listed:
             raise _Wrong(
