@@ -191,8 +191,9 @@ class Countermand:
                 not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. That state
                 must have ``messages``, which then end with a notice of what was undone.
-            notice: A sync function that gets a ``CustomerNotice`` and returns its text, in any language.
-                If it raises, returns no text or takes more than 10 seconds, the default English text is used.
+            notice: A sync function that gets a ``CustomerNotice`` and returns its text, in any language; or
+                ``CustomerTexts``, with a function for each kind of text. If one raises, returns no text or takes more
+                than 10 seconds, the default English text is used.
             approvals: How a run asks for an approval: by an interrupt in the format of LangChain's human-in-the-loop
                 middleware (``structured``), or with a sentence that takes "yes" or "no" (``text``). Both need a
                 checkpointer. With ``inbox``, the call blocks until ``countermand approvals`` or the web page decides.

@@ -138,7 +138,7 @@ async def web(
 
 
 def _cookie_secret(settings: Settings) -> str:
-    """Return the key that signs cookies: the configured key, which replicas share, or the state folder's secret."""
+    """Return the key that encrypts cookies: the configured one, which replicas share, or the state folder's secret."""
     secret = os.environ.get("COUNTERMAND_SESSION_KEY")
     if not secret:
         make_folder(settings.state_folder)

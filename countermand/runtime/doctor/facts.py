@@ -82,7 +82,7 @@ NOT_SETTINGS = {
         default="", purpose="The page's client secret at the OpenID Connect provider."
     ),
     "SESSION_KEY": EnvironmentVariable(
-        default="the state folder's `access.key`", purpose="Signs the page's cookies; the same for all its replicas."
+        default="the state folder's `access.key`", purpose="Encrypts the page's cookies; the same for all its replicas."
     ),
     "CODEC_TOKEN": EnvironmentVariable(default="", purpose="The token of the server `admin codec`."),
     "WORLD_TOKEN": EnvironmentVariable(default="", purpose="The token of the simulated providers."),
