@@ -232,8 +232,8 @@ async def _open_and_close_socket(address: str, tls: TLSConfig | bool) -> None:
 
 # The key with which the user of embedded servers signs decisions about approvals and residuals.
 #
-# Every user of a machine can send updates to its embedded Temporal server. So a saga that is started there accepts only
-# decisions signed with a key from the state folder.
+# On some systems, every user can send updates to the embedded Temporal server. So a saga that is started there accepts
+# only decisions signed with a key from the state folder.
 
 
 def load_approver(settings: Settings) -> LocalSigner | None:

@@ -50,10 +50,14 @@ NEEDS_STORAGE = b"storage\n"
 
 
 class SupervisorReply(FrozenModel):
-    """A supervisor's reply to a client: the endpoints once its servers are healthy, or an error in one line."""
+    """A supervisor's reply to a client: the endpoints once its servers are healthy, or an error in one line.
+
+    ``is_temporal_private`` says that other users of the machine can't reach Temporal.
+    """
 
     pid: int
     logs: str
+    is_temporal_private: bool = False
     endpoints: ServerEndpoints | None = None
     error: str = ""
 

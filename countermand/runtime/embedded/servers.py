@@ -13,6 +13,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -45,6 +46,7 @@ STOP_DEADLINE = 5.0
 """Seconds until a server that does not stop is killed."""
 
 _WATCHDOG = str(Path(__file__).with_name("watchdog.py"))
+_IN_PRIVATE_NETWORK = (sys.executable, "-IS", str(Path(__file__).with_name("private_network.py")))
 
 LOW_LATENCY = (
     # By default the history service polls a shard 20 times a second. A saga is many short tasks in one shard.
@@ -293,6 +295,13 @@ def endpoints_of(settings: Settings, ports: ServerPorts, secret: str = "") -> Se
     return embedded.model_copy(update=settings.configured_urls)
 
 
+@cache
+def has_private_networks() -> bool:
+    """Whether Temporal can be closed to other users. Not on macOS, in most containers, or where AppArmor forbids it."""
+    trial = subprocess.run(_IN_PRIVATE_NETWORK, capture_output=True, check=False)  # noqa: S603 - our own file
+    return trial.returncode == 0
+
+
 def temporal(settings: Settings, ports: ServerPorts, folder: Path) -> EmbeddedServer:
     """Configure Temporal's dev server, which keeps its state in the folder's ``temporal.db``."""
     program = find_temporal(folder)
@@ -315,6 +324,9 @@ def temporal(settings: Settings, ports: ServerPorts, folder: Path) -> EmbeddedSe
     command += LOW_LATENCY
     # Otherwise the server checks for new versions over the network.
     command += ["--dynamic-config-value", "frontend.enableServerVersionCheck=false"]
+    if has_private_networks():
+        forwarded = ",".join(str(port) for port in (ports.temporal, ports.ui) if port)
+        command = [*_IN_PRIVATE_NETWORK, forwarded, *command]
 
     async def healthy() -> bool:
         client = await Client.connect(

@@ -210,7 +210,7 @@ class ServerSupervisor:
         if not (self._folder / KEY_FILE).exists():
             create_development_key(self._folder)
         if load_cipher(self._folder) is None:
-            # Even on a laptop, payloads are encrypted: every user of the machine can reach Temporal.
+            # Even on a laptop, payloads are encrypted: on some systems, every user can reach Temporal.
             write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
 
     async def _keep_running(self, server: EmbeddedServer, group: int) -> None:
@@ -276,4 +276,10 @@ class ServerSupervisor:
             self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._stop)
 
     def _make_reply(self, *, endpoints: ServerEndpoints | None = None, error: str = "") -> SupervisorReply:
-        return SupervisorReply(pid=os.getpid(), logs=str(self._folder / "logs"), endpoints=endpoints, error=error)
+        return SupervisorReply(
+            pid=os.getpid(),
+            logs=str(self._folder / "logs"),
+            is_temporal_private=servers.has_private_networks(),
+            endpoints=endpoints,
+            error=error,
+        )

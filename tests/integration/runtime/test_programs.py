@@ -39,7 +39,7 @@ def test_an_unsuitable_program_is_passed_over(tmp_path: Path, output: str) -> No
 
 def test_the_state_of_a_newer_server_is_never_opened(tmp_path: Path) -> None:
     program = write_program(tmp_path / "temporal", "temporal version 9.0.0 (Server 9.1.0)")
-    assert servers.temporal(Settings(), servers.ServerPorts(), tmp_path).command[0] == str(program)
+    assert str(program) in servers.temporal(Settings(), servers.ServerPorts(), tmp_path).command
     write_program(program, "temporal version 1.6.0 (Server 1.31.0)")
 
     with pytest.raises(

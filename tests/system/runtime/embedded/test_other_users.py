@@ -1,6 +1,9 @@
-"""What other users of the machine can do with the embedded servers, whose addresses are open to all of them."""
+"""What other users of the machine can do with the embedded servers."""
 
+import asyncio
 import json
+import os
+import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +15,7 @@ from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError
 
 from countermand.runtime.embedded.endpoints import EmbeddedServerError, make_folder
+from countermand.runtime.embedded.servers import has_private_networks
 from tests.support.commands import Commands, Running
 
 
@@ -37,6 +41,31 @@ async def test_they_can_use_neither_the_cache_nor_the_world(running: Running) ->
         assert (await http.post(f"http://127.0.0.1:{world.port}/reset")).status_code == 401
 
 
+NOBODY = 65534
+HTTP_2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+
+def is_answered(port: int, user: int) -> bool:
+    """Whether a server responds to a socket that belongs to this user."""
+    with socket.socket() as connection, suppress(ConnectionError):
+        os.fchown(connection.fileno(), user, -1)
+        connection.connect(("127.0.0.1", port))
+        connection.sendall(HTTP_2_PREFACE)
+        return bool(connection.recv(1))
+    return False
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not has_private_networks(), reason="needs root and network namespaces")
+async def test_they_reach_neither_temporal_nor_its_ui(running: Running) -> None:
+    for url in (f"//{running.endpoints.temporal_host}", running.endpoints.temporal_ui or ""):
+        port = urlsplit(url).port or 0
+        assert await asyncio.to_thread(is_answered, port, os.geteuid())
+        assert not await asyncio.to_thread(is_answered, port, NOBODY)
+    # Its other ports are in that network too, and nothing is forwarded to them.
+    network = Path("/proc") / str(running.server("start-dev")) / "ns/net"
+    assert not network.samefile("/proc/self/ns/net")
+
+
 async def test_they_can_read_no_file_of_the_state_folder(shared: Commands, running: Running) -> None:
     assert running.endpoints.embedded
     assert open_to_others(shared.folder) == []
@@ -48,7 +77,7 @@ async def test_they_do_not_see_the_password_in_the_arguments_of_processes(shared
     shown = await shared.run("up")
 
     assert password not in shown.out + shown.err
-    assert "Temporal's development server has no authentication" in shown.out
+    assert ("development server has no authentication" in shown.out) is not has_private_networks()
     assert password in json.loads((await shared.run("up", "--json")).out)["endpoints"]["redis_url"]
     assert not any(password in arguments for arguments in arguments_of_processes())
 

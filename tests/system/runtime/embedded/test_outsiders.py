@@ -114,5 +114,6 @@ async def test_no_web_page_reaches_temporal(servers: Running) -> None:
                 answers.append((await http.get(f"http://127.0.0.1:{port}/api/v1/namespaces")).status_code)
 
     assert servers.endpoints.temporal_ui is None
-    assert 403 in answers
+    assert ports
+    assert 403 in answers or servers.answer.is_temporal_private
     assert 200 not in answers
