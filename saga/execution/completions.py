@@ -58,6 +58,11 @@ class CompletionHandler:
         if self._is_retraction(step, received.completion):
             self._ledger.retract(step, received.completion)
             return True
+        if _ends_retries(step, received.completion):
+            step.undo.revert(received.completion.failure)
+            step.undo.stop_retries()
+            self._ledger.journal.record_undo(step, f"operator:{received.completion.by}")
+            return True
 
         wait = _wait_for(step, received.completion)
         if received.completion.status == "changed":
@@ -77,7 +82,7 @@ class CompletionHandler:
         step = self._step_of(completion)
         if self._is_retraction(step, completion):
             check_reference(completion, step.call.reference)
-        else:
+        elif not _ends_retries(step, completion):
             check_reference(completion, _wait_for(step, completion).pending.reference)
 
     def _step_of(self, completion: StepCompletion) -> SagaStep:
@@ -96,6 +101,18 @@ class CompletionHandler:
         was_pending_and_is_done = has_returned and step.is_finished and step.call.reference is not None
         may_commit = self._ledger.state is SagaState.OPEN and self._ledger.failure is None
         return bool(completion.failure) and not completion.undo and was_pending_and_is_done and may_commit
+
+
+def _ends_retries(step: SagaStep, completion: StepCompletion) -> bool:
+    """Whether a completion says that an undo, which has not succeeded so far, has failed for good.
+
+    Say a refund returns, and its provider takes it back. The probe still finds the charge, so the undo is retried. But
+    the provider answers its key as before, and only this report makes another key safe.
+    """
+    is_of_latest_key = bool(completion.failure) and completion.key == step.undo_key
+    # The saga's own workflow may be handing the step over, and would then lose the report.
+    is_handed_over = step.scheduling.task is None
+    return is_of_latest_key and is_handed_over and step.undo.has_failed and step.polling is None
 
 
 def _wait_for(step: SagaStep, completion: StepCompletion) -> PollSchedule:

@@ -112,6 +112,7 @@ class SagaStep:
                 status=recorded.compensation,
                 no=recorded.undo_no,
                 error=recorded.message,
+                has_failed=recorded.compensation is CompensationStatus.FAILED,
                 evidence=recorded.evidence,
                 recheck=recorded.check,
                 watched_since=recorded.watched_since,

@@ -350,6 +350,7 @@ class UndoState:
 
     Attributes:
         no: The undo's position among the saga's undos, from 1.
+        has_failed: The latest attempt has failed, and no other has started.
         retries: The schedule of the undo's retries in the background, while they last.
         evidence: What the latest undo showed. With ``doubtful``, the effect may only be invisible so far.
         recheck: The latest recheck that started since the undo.
@@ -368,6 +369,7 @@ class UndoState:
     status: CompensationStatus = CompensationStatus.NONE
     no: int | None = None
     error: str = ""
+    has_failed: bool = False
     retries: UndoRetrySchedule | None = None
     evidence: UndoEvidence = "returned"
     recheck: UndoRecheck | None = None
@@ -434,6 +436,7 @@ class UndoState:
 
     def start_attempt(self) -> None:
         """Forget what the previous attempt found."""
+        self.has_failed = False
         self.evidence = "returned"
         self.conflict = None
 
@@ -446,12 +449,14 @@ class UndoState:
         # A recheck that finds nothing must not hide that an earlier undo removed an effect.
         was_undone_before = self.recheck is not None and self.recheck.was_undone
         self.status = CompensationStatus.DONE if effective or was_undone_before else CompensationStatus.NOOP
+        self.has_failed = False
         self.evidence = evidence
 
     def fail(self, error: str, *, may_retry: bool = False, conflict: Conflict | None = None) -> None:
         """Record a failed attempt. Without ``may_retry``, the step needs an operator."""
         self.status = CompensationStatus.PENDING if may_retry else CompensationStatus.FAILED
         self.error = error
+        self.has_failed = True
         self.conflict = conflict or self.conflict
 
     def revert(self, error: str) -> None:

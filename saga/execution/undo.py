@@ -64,6 +64,7 @@ async def undo_step(
         actor: Who requested the undo, for the audit log.
         overwrites: Whether an operator has decided that the undo overwrites the step's conflict.
     """
+    key = step.undo_key
     attempt = await _next_attempt(ledger, step, in_background=in_background)
 
     if step.polling is not None and step.polling.received is not None:
@@ -75,8 +76,8 @@ async def undo_step(
 
     overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
     is_reported = in_background or actor != "executor"
-    if step.undo.holds_saga:
-        # Another undo has looked ahead while this one waited.
+    if step.undo.holds_saga or step.undo_key != key:
+        # While this undo waited, another has looked ahead, or its provider has reported it as failed.
         return
     step.undo.start_attempt()
 

@@ -30,6 +30,7 @@ from countermand import (
     StepContext,
     TenantScope,
     ToolRefused,
+    ToolUnavailable,
     compensable,
     irreversible,
 )
@@ -620,6 +621,72 @@ async def test_the_failed_refund_of_a_part_is_made_again_with_a_new_key(sagas: C
         await webhook
 
     assert (agency.charges, len(agency.refunds)) == ({}, 1)
+
+
+@pytest.mark.nightly
+async def test_a_refund_that_is_taken_back_before_the_resend_gets_a_new_key(sagas: Countermand) -> None:
+    agency = TravelAgency()
+    taken_back: list[str] = []
+
+    def refund(call: Call) -> None:
+        if call.undo_key not in agency.refunds:
+            agency.refund(call)
+
+    def find(call: Call) -> object:
+        found = agency.find(call)
+        if agency.refunds and not taken_back:
+            taken_back.append(agency.refunds[0])
+            agency.charges[call.key] = False
+        return found
+
+    book = compensable(undo=refund, probe=find, probe_by="key", **PROMPT)(agency.book)
+    settings = sagas.settings.model_copy(update={"recovery_seconds": 8})
+    async with Countermand(book, name=uuid.uuid4().hex, settings=settings) as own:
+        client = await own.client()
+        with pytest.raises(SagaRolledBack) as rolled_back:
+            async with own.transaction():
+                await book.ainvoke({})
+        saga_id = rolled_back.value.report.id
+        await complete(client, StepCompletion(key=taken_back[0], status="failed", reason="the card is closed"))
+
+        async def needs_attention() -> bool:
+            return (await read_saga(client, saga_id)).state == "needs_attention"
+
+        await until(needs_attention)
+        [residual] = (await read_saga(client, saga_id)).residuals
+        refunds_before_decision = len(agency.refunds)
+        await decide(client, saga_id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="ada"))
+
+    assert "the card is closed" in residual.message
+    assert (refunds_before_decision, len(agency.refunds), agency.charges) == (1, 2, {})
+
+
+@pytest.mark.parametrize("error", [ToolUnavailable("no response", retry_after=timedelta(hours=1)), ToolRefused("no")])
+async def test_a_failed_undo_whose_provider_confirms_the_failure_gets_a_new_key(
+    sagas: Countermand, error: Exception
+) -> None:
+    keys: list[str] = []
+
+    def refund(call: Call) -> None:
+        keys.append(call.undo_key)
+        if call.undo_key == keys[0]:
+            raise error
+
+    @compensable(undo=refund)
+    def pay() -> None:
+        """Pay."""
+
+    async with Countermand(pay, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        client = await own.client()
+        async with own.transaction() as saga:
+            await pay.ainvoke({})
+        await own.arevoke(saga.id, by="ada", reason="cancelled")
+        delivery = await complete(client, StepCompletion(key=keys[0], status="failed", reason="the card is closed"))
+        reported = await read_saga(client, saga.id)
+        retry = await decide(client, saga.id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="ada"))
+
+    assert (delivery, reported.state) == ("applied", "needs_attention")
+    assert (retry.detail, len(set(keys))) == ("undone", 2)
 
 
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:
