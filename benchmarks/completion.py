@@ -128,6 +128,10 @@ def table(results: Results, rows: Sequence[str]) -> str:
     lines = [f"| the tool has | run by | {' | '.join(Outcome)} |", "| --- | --- |" + " ---: |" * len(Outcome)]
     for row in rows:
         for contender, counts in results.items():
+            # Plain LangGraph ignores declarations, so several kinds of tool are the same to it.
+            repeats_probe_row = not contender.is_wrapped and row != "probe" and counts[row] == counts.get("probe")
+            if repeats_probe_row:
+                continue
             numbers = " | ".join(str(counts[row][outcome] or "") for outcome in Outcome)
             lines.append(f"| {row} | {contender.title} | {numbers} |")
     return "\n".join(lines)

@@ -21,6 +21,10 @@ RAW = ROOT / "build/benchmarks.jsonl"
 BEGIN, END = "<!-- `make bench` writes from here -->", "<!-- to here -->"
 PACKAGES = ("countermand", "temporalio", "temporalio-langgraph", "langgraph", "langchain", "fastmcp", "redis")
 
+PAGE_COLUMNS = ("figure", "median", "rounds", "`benchmarks/`")
+ALL_COLUMNS = (*PAGE_COLUMNS, "aim", "floor")
+"""Aims and floors guide the work on speed, and tell a user nothing. So only the terminal shows them."""
+
 
 @dataclass(frozen=True)
 class Figure:
@@ -78,7 +82,7 @@ SECTIONS = {
         Figure("That memory, against 10,000 lines", "large_batch.py", "memory_ratio", 1.1),
         Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
     ),
-    "Batches, plans and locks": (
+    "Batches, workflows and locks": (
         Figure("A batch, instant model: throughput", "batch.py --lines 192", "throughput_ratio", 0.75),
         Figure(
             "A batch, 500 ms model: throughput",
@@ -86,8 +90,8 @@ SECTIONS = {
             "throughput_ratio",
             0.95,
         ),
-        Figure("A plan: latency", "saga.py --quick", "p50_ratio"),
-        Figure("A plan: throughput", "saga.py --quick", "throughput_ratio"),
+        Figure("A workflow: latency", "saga.py --quick", "p50_ratio"),
+        Figure("A workflow: throughput", "saga.py --quick", "throughput_ratio"),
         Figure("A chat among waiting sagas: p95", "waiting.py --quick", "p95_ratio", 1.2),
         Figure("Locks on separate keys: throughput", "contention.py --quick", "locked_throughput_ratio", 0.7),
         Figure("A free lock: latency", "contention.py --quick", "lock_ratio", 1),
@@ -132,28 +136,29 @@ def measure(options: list[str], *, resume: bool) -> Results:
     return {figure: rounds[command] for figure, command in commands.items()}
 
 
-def row(figure: Figure, rounds: dict[str, list[float]]) -> str:
-    """A figure as a row of the table."""
+def cells_of(figure: Figure, rounds: dict[str, list[float]]) -> dict[str, str]:
+    """A figure's cell in each column."""
     values = rounds[figure.key]
     digits = 0 if figure.unit == "MB" else 2
-    cells = (
-        figure.title,
-        f"**{median(values):.{digits}f}** {figure.unit}".strip(),
-        f"{min(values):.{digits}f} to {max(values):.{digits}f}",
-        figure.verdict(median(values)),
-        f"{median(rounds[figure.floor]):.2f}" if figure.floor else "",
-        f"`{figure.command}`",
-    )
-    return f"| {' | '.join(cells)} |"
+    return {
+        "figure": figure.title,
+        "median": f"**{median(values):.{digits}f}** {figure.unit}".strip(),
+        "rounds": f"{min(values):.{digits}f} to {max(values):.{digits}f}",
+        "`benchmarks/`": f"`{figure.command}`",
+        "aim": figure.verdict(median(values)),
+        "floor": f"{median(rounds[figure.floor]):.2f}" if figure.floor else "",
+    }
 
 
-def table(results: Results) -> str:
+def table(results: Results, columns: tuple[str, ...]) -> str:
     """The results as Markdown."""
-    lines = ["| | median | rounds | aim | floor | `benchmarks/` |", "| --- | ---: | --- | --- | ---: | --- |"]
+    rows = [list(columns), ["---"] * len(columns)]
     for section, figures in SECTIONS.items():
-        lines.append(f"| **{section}** | | | | | |")
-        lines += (row(figure, results[figure]) for figure in figures)
-    return "\n".join(lines)
+        rows.append([f"**{section}**"] + [""] * (len(columns) - 1))
+        for figure in figures:
+            cells = cells_of(figure, results[figure])
+            rows.append([cells[column] for column in columns])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 def publish(results: Results, options: list[str]) -> None:
@@ -164,7 +169,8 @@ def publish(results: Results, options: list[str]) -> None:
         + ",\n".join(f"{package} {version(package)}" for package in PACKAGES)
     )
     before, _, rest = PAGE.read_text("utf-8").partition(BEGIN)
-    PAGE.write_text(f"{before}{BEGIN}\n\n{table(results)}\n\n{conditions}.\n\n{END}{rest.partition(END)[2]}", "utf-8")
+    figures = table(results, PAGE_COLUMNS)
+    PAGE.write_text(f"{before}{BEGIN}\n\n{figures}\n\n{conditions}.\n\n{END}{rest.partition(END)[2]}", "utf-8")
 
 
 def main() -> None:
@@ -176,7 +182,7 @@ def main() -> None:
     options = ["--quick"] if arguments.quick else []
     results = measure(options, resume=arguments.resume)
     publish(results, options)
-    print(table(results))
+    print(table(results, ALL_COLUMNS))
 
 
 if __name__ == "__main__":

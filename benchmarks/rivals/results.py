@@ -19,6 +19,7 @@ Verdicts = dict[str, Verdict | None]
 """By the fault's title; None if the library has no such request."""
 
 _UNFINISHED = ("needs a person", "still under way", "blocked")
+_ONLY_DIFFERENCES = "Faults that end as they do with keys are left out, but count in the totals."
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,14 @@ class Result:
 def tables(results: Iterable[Result]) -> str:
     """The verdicts and their totals for each kind of providers, and the speeds, in Markdown."""
     columns = list(results)
-    sections = [f"### Providers {kind}\n\n{_verdict_tables(columns, kind)}" for kind in KINDS]
+    with_keys, without_keys = KINDS
+    outcomes = _outcomes(columns, with_keys)
+    other_outcomes = [row for row in _outcomes(columns, without_keys) if row not in outcomes]
+    sections = [
+        f"### Providers {with_keys}\n\n{_verdict_tables(columns, with_keys, outcomes)}",
+        f"### Providers {without_keys}\n\n{_ONLY_DIFFERENCES}\n",
+        _verdict_tables(columns, without_keys, other_outcomes),
+    ]
     speeds = _table(["", "p50, ms", "orders/s", "versions"], [_speed(result) for result in columns])
     return "\n".join([*sections, f"### Speed\n\n{speeds}"])
 
@@ -62,11 +70,14 @@ def write_page(results: Mapping[str, Result]) -> None:
     PAGE.write_text(f"{written}{GENERATED}\n{tables(results.values())}", "utf-8")
 
 
-def _verdict_tables(results: list[Result], kind: str) -> str:
-    outcomes = [
+def _outcomes(results: list[Result], kind: str) -> list[list[str]]:
+    return [
         [fault, *(str(result.verdicts[kind][fault] or "n/a") for result in results)]
         for fault in results[0].verdicts[kind]
     ]
+
+
+def _verdict_tables(results: list[Result], kind: str, outcomes: list[list[str]]) -> str:
     totals = [[result.title, *_totals(result.verdicts[kind])] for result in results]
     return (
         _table(["fault", *(result.title for result in results)], outcomes)
