@@ -12,9 +12,7 @@ an option's name into a link in the page itself. The command keeps that link.
 import inspect
 import json
 import re
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import fields
 from datetime import timedelta
 from functools import partial
 from itertools import chain
@@ -25,7 +23,6 @@ from pydantic_core import PydanticUndefined
 
 import countermand
 from countermand import Countermand
-from countermand.agents.langgraph.options import NESTING, OptionNestingRule, TransactionOptions
 from countermand.runtime.doctor.facts import NOT_SETTINGS, VARIABLES
 from countermand.saga.model.exception_formatting import counted
 from countermand.settings import PREFIX, Settings
@@ -138,20 +135,6 @@ def _tool_options_table() -> str:
     return "\n".join(tables)
 
 
-def _nesting_table() -> str:
-    """The options of ``wrap`` and ``transaction``, with one row for those that have the same rules."""
-    nested = _described(OptionNestingRule.__members__, OptionNestingRule)
-    of_wrap = inspect.signature(Countermand.wrap).parameters
-    names_by_rules: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    for option in fields(TransactionOptions):
-        reason = option.metadata["not_served"]
-        served = f"It raises, as {reason}." if reason else "It applies."
-        rules = (nested[NESTING[option.name].name], served if option.name in of_wrap else "")
-        names_by_rules[rules].append(f"`{option.name}`")
-    rows = ((", ".join(names), *rules) for rules, names in names_by_rules.items())
-    return _table(("option", "on an inner graph or block", "on a served graph"), rows)
-
-
 def _default_of_setting(setting: str) -> str:
     if setting == "state_folder":
         # This default is computed on each machine.
@@ -175,18 +158,11 @@ def _settings_tables() -> str:
     )
 
 
-_WITH_OPTIONS = (
-    Countermand,
-    Countermand.wrap,
-    countermand.Policy,
-    countermand.Limits,
-    countermand.Selection,
-)
+_WITH_OPTIONS = (Countermand, Countermand.wrap, countermand.Policy, countermand.Limits)
 
 TABLES: dict[str, Callable[[], str]] = {
     **{owner.__name__: partial(options_table, owner) for owner in _WITH_OPTIONS},
     "tool options": _tool_options_table,
-    "nesting": _nesting_table,
     "settings": _settings_tables,
 }
 
