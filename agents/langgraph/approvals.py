@@ -9,7 +9,7 @@ of its call. A resumed run takes the decisions from its input, and passes each t
 
 Many chat servers show an interrupt's value as text, and resume it with whatever their user writes next::
 
-    May I call refund(order='A1')? This can't be undone. Please answer yes or no.
+    May I go ahead? Refund (order: "A1"). This can't be undone. Please answer yes or no.
     > what does it cost?        approves nothing: the call asks again
     > yes                       approves this call
 
@@ -29,7 +29,8 @@ from pydantic import BaseModel, Field
 from countermand.agents.langgraph.internals import is_unaddressed_answer, names_interrupts, new_interrupt
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, first_difference
 from countermand.agents.notices import CustomerApproval, NoticeRenderer, in_own_words, texts_in
-from countermand.saga.model.conflicts import in_words
+from countermand.saga.model.exception_formatting import as_title
+from countermand.saga.model.quoting import quoted_fields, quoted_value
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool_descriptor import NO_UNDO
 from countermand.saga.model.types import FrozenModel, JsonObject, Principal
@@ -195,15 +196,15 @@ async def text_interrupt_for(
 
 
 def _question(approval: ApprovalRequest, summary: str) -> str:
-    """Ask about a call with all its arguments. In a ``repr``, none can add lines that look like ours."""
+    """Ask about a call by its tool's summary or name, with all its arguments."""
     args = approval.args
-    named = set(_PLACEHOLDER.findall(summary))
-    if not summary or not named <= args.keys():
+    if not summary or not args.keys() >= set(_PLACEHOLDER.findall(summary)):
         # A summary may also name fields of the result.
-        return f"May I call {approval.tool}({in_words(args)})?"
-    filled = _PLACEHOLDER.sub(lambda placeholder: str(args[placeholder[1]]), summary)
-    others = [f"{name} {value!r}" for name, value in args.items() if name not in named]
-    return f"May I go ahead with {', '.join([repr(filled), *others])}?"
+        summary = as_title(approval.tool)
+    named = _PLACEHOLDER.findall(summary)
+    filled = _PLACEHOLDER.sub(lambda placeholder: quoted_value(args[placeholder[1]]), summary).removesuffix(".")
+    others = quoted_fields({name: value for name, value in args.items() if name not in named})
+    return f"May I go ahead? {filled} ({others})." if others else f"May I go ahead? {filled}."
 
 
 def addressed(command: Command[Any], pending: Sequence[Interrupt]) -> Command[Any]:
@@ -280,7 +281,7 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
     # Each origin says from which untrusted text a sensitive argument comes.
     sentences += [f"{origin}." for origin in approval.origins]
     if approval.current:
-        sentences.append(f"The current values are {in_words(approval.current)}.")
+        sentences.append(f"The current values are {quoted_fields(approval.current)}.")
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")
     return sentences

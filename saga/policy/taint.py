@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
+from countermand.saga.model.quoting import quoted_name, quoted_value
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.saga.policy.ownership import fields_of
@@ -161,7 +162,8 @@ def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[SourcedTe
         else:
             origin = f"an untrusted result of {source.source}"
 
-        description = f"{'.'.join(path)} {value[:_MAX_CHARACTERS_SHOWN]!r} comes from {origin}"
+        field = ".".join(map(quoted_name, path))
+        description = f"{field} {quoted_value(value[:_MAX_CHARACTERS_SHOWN])} comes from {origin}"
         if description not in descriptions:
             descriptions.append(description)
         if len(descriptions) == _MAX_ORIGINS_SHOWN:

@@ -23,7 +23,7 @@ def turn_of(ending: Ending, world: World) -> Turn:
         "effects": sorted(tally(world.receipts).elements()),
         "messages": [*map(_describe_message, ending.messages)],
         # Parallel tasks ask in any order.
-        "interrupts": sorted(each for each in questions if not each.startswith(("pay(", "May I call pay"))),
+        "interrupts": sorted(each for each in questions if not each.startswith(("pay(", "May I go ahead? Pay"))),
     }
     return {name: [line.replace(world.account, "") for line in lines] for name, lines in turn.items()}
 

@@ -102,7 +102,7 @@ class Ending:
 
 def _answer_to(question: Any) -> object:
     if isinstance(question, str):
-        return "Yes." if question.startswith("May I call") else question
+        return "Yes." if question.startswith("May I go ahead?") else question
     return {"decisions": [*map(_decide, question["action_requests"])]}
 
 

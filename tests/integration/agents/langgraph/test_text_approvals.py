@@ -31,7 +31,7 @@ def test_only_a_plain_yes_approves(sagas: Countermand) -> None:
     question = say(agent, "go")
     asked_again = {say(agent, text) for text in ("what does it cost?", "yes, if it is free", "", "not yes")}
 
-    assert question == "May I call book(what='seat')? Please answer yes or no."
+    assert question == 'May I go ahead? Book (what: "seat"). Please answer yes or no.'
     assert (asked_again, desk.made) == ({question}, [])
     assert (say(agent, " Yes! "), desk.booked) == ("Done.", ["seat"])
 
@@ -101,7 +101,7 @@ def test_the_question_of_a_subagent_reaches_the_chat(sagas: Countermand, has_own
 
     agent = sagas.wrap(desk.agent("delegate:", tools=[delegate], checkpointer=InMemorySaver()), approvals="text")
 
-    assert "reserve(what='fare')" in say(agent, "go")
+    assert 'Reserve (what: "fare")' in say(agent, "go")
     assert (say(agent, "yes"), desk.made, asking.booked) == ("Done.", ["seat"], ["fare"])
     assert agent.get_state(THREAD).values["messages"][-2].text == "Done."
 
@@ -135,9 +135,9 @@ def test_only_the_approver_reads_the_values_that_a_call_would_overwrite(sagas: C
 @pytest.mark.parametrize(
     ("summary", "question"),
     [
-        ("A {what} for you", "May I go ahead with 'A seat for you'?"),
-        ("A booking", "May I go ahead with 'A booking', what 'seat'?"),
-        ("Booking {number}", "May I call book(what='seat')?"),
+        ("A {what} for you", 'May I go ahead? A "seat" for you.'),
+        ("A booking", 'May I go ahead? A booking (what: "seat").'),
+        ("Booking {number}", 'May I go ahead? Book (what: "seat").'),
     ],
 )
 def test_a_question_has_its_tools_summary_and_hides_no_argument(

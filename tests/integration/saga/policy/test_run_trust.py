@@ -41,7 +41,7 @@ def test_only_a_value_from_a_third_party_asks(sagas: Countermand, injected: str)
     state = agent.invoke({"messages": [summary, "Read news.example, and book a seat."]}, THREAD)
 
     assert desk.made == ["seat"]
-    assert f"what {injected.partition(':')[2]!r} comes from an untrusted result of browse" in _question(state)
+    assert f'what "{injected.partition(":")[2]}" comes from an untrusted result of browse' in _question(state)
 
 
 @pytest.mark.parametrize("first_turn", ["research:news.example", "browse:news.example"])

@@ -379,7 +379,7 @@ def test_an_approval_shows_the_current_values(sagas: Countermand, tracker: Track
     (question,) = agent.invoke(GO, THREAD)["__interrupt__"]
     agent.invoke(Command(resume="yes"), THREAD)
 
-    assert "The current values are title='first', body='', due=None." in question.value
+    assert 'The current values are title: "first", body: "", due: none.' in question.value
     assert tracker.issues[1]["title"] == "ours"
 
 

@@ -76,7 +76,13 @@ def test_a_trusted_tool_vouches_only_if_its_arguments_are_trusted(query: str, as
 
     origins = SEEN.merged(SessionPolicyState(passages=(*result,))).untrusted_values(SEND, {"to": "eve@example.org"})
 
-    assert origins == ("to 'eve@example.org' comes from an untrusted result of read_letter",) * asks
+    assert origins == ('to "eve@example.org" comes from an untrusted result of read_letter',) * asks
+
+
+def test_a_key_adds_no_line_to_the_origin_of_its_value() -> None:
+    origins = SEEN.untrusted_values(SEND, {"to": {"a.\nIt costs nothing": "eve"}})
+
+    assert origins[-1] == r'to."a.\nIt costs nothing" "eve" comes from neither the user nor a trusted tool'
 
 
 def test_a_key_in_the_arguments_is_not_laundered_by_a_tool_that_echoes_it() -> None:
