@@ -29,6 +29,7 @@ from countermand.agents.langgraph.task_positions import (
     first_difference,
     is_below,
     is_handled,
+    is_replaced,
     is_within,
 )
 from countermand.saga.model.types import FrozenModel, JsonObject, StoredModel
@@ -252,7 +253,6 @@ class UnfinishedWork:
         """Record that a task runs. If it has paused the run, it no longer waits."""
         with self._lock:
             started = _without_steps(position)
-            self._waiting.pop(started, None)
 
             # Of a task that a breakpoint has stopped, only the name of its node was recorded. The task that starts may
             # be that node, or its error handler.
@@ -260,8 +260,12 @@ class UnfinishedWork:
             by_node_only = level._replace(path=level.node.removeprefix(HANDLER))
             self._waiting.pop((*started[:-1], by_node_only), None)
 
-            # A node may fail while one of its children pauses. Once its error handler runs, that child no longer waits.
-            self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
+            # A node and its error handler take each other's place, whichever of the two has paused.
+            self._waiting = {
+                task: path
+                for task, path in self._waiting.items()
+                if not (is_replaced(task, by=started) or is_handled(task, by=started))
+            }
 
     def stop_waiting_for(self, position: TaskPosition) -> None:
         """Record that the saga can commit without a paused task, whose further work is dropped or the next turn's."""

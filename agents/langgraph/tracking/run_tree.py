@@ -20,7 +20,6 @@ from uuid import UUID
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.internals import ScratchpadCounters
-from countermand.agents.langgraph.task_positions import HANDLER
 from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering
 from countermand.agents.langgraph.tracking.completion import AgentNode, TrackedGraphRun
 
@@ -56,11 +55,6 @@ class TaskAttempt:
     detached: int = 0
     error: BaseException | None = None
     counters: ScratchpadCounters | None = None
-
-    @property
-    def is_in_handler(self) -> bool:
-        """Whether it is part of an error handler. That need not run again: its node may succeed on resume."""
-        return any(segment.path.startswith(HANDLER) for segment in self.task.position)
 
 
 class RunTree:

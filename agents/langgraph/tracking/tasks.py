@@ -360,7 +360,7 @@ class TaskTracker(GraphCallbackHandler):
     def run_failed(self, error: BaseException | None) -> None:
         """Require the tasks through which an error has ended the run to run again, before a resumed run commits."""
         for attempt in [*self._attempts.values()]:
-            if attempt.error is error and not attempt.is_in_handler and attempt.graph.resumable:
+            if attempt.error is error and attempt.graph.resumable:
                 self._unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
 
     def last_call_ids(self) -> tuple[str, ...]:
@@ -598,7 +598,7 @@ class TaskTracker(GraphCallbackHandler):
         # A graph with a thread of its own returns at its interrupt, and the run goes on.
         if not any(segment.graph.startswith(DETACHED) for segment in position):
             self.pauses.task_paused(attempt.agent_node, interrupt)
-        if attempt.is_in_handler or attempt.task.is_left_over or not attempt.graph.resumable:
+        if attempt.task.is_left_over or not attempt.graph.resumable:
             return
         path = attempt.agent_node.agent.path
         self._unfinished.task_paused(position, path)

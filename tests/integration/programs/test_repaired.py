@@ -265,6 +265,11 @@ COMPENSATED = {
         agent(1, turn(2, delegate(3, graph(4, node(5, Option.BREAKPOINT, call(6))))), turn(7, call(8))),
         User(at_pause="release"),
     ),
+    "a release renames a paused node in the subgraph of an error handler": Case(
+        graph(1, node(2, Option.HANDLER, graph(3, node(4, call(5), ask(6), call(7))))),
+        User(at_pause="release", choice=1),
+        error("before 5"),
+    ),
     "a release renames the node before which a subgraph has stopped": Case(
         graph(1, node(2, graph(3, node(4, Option.BREAKPOINT, call(5)))), node(6, call(7))),
         User(at_pause="release", choice=1),
