@@ -1,5 +1,6 @@
 """A browser's session ends on the server, and on every replica."""
 
+import json
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -41,6 +42,24 @@ async def test_signing_out_ends_a_copied_cookie_and_an_open_page_on_another_repl
 
             assert [await status_at(url, laptop) for url in (served.url, replica)] == [401, 401]
             assert await status_at(replica, phone) == 200
+
+
+async def test_signing_out_ends_a_run_of_ag_ui_that_is_under_way(served: Served) -> None:
+    browser = await signed_in(served.url)
+    await served.world.fault("inventory.quote", "hang")
+    message = {"id": "1", "role": "user", "content": served.order()}
+    run = {"threadId": "signed-out", "runId": "1", "messages": [message]}
+
+    async with (
+        httpx2.AsyncClient(base_url=served.url, timeout=60, headers=browser) as http,
+        http.stream("POST", "/agui", json=run) as events,
+    ):
+        await http.post("/api/logout")
+        await events.aread()
+    await served.world.clear_faults()
+
+    last = json.loads(events.text.rpartition("data: ")[2])
+    assert (last["type"], last["code"]) == ("RUN_ERROR", "NotSignedIn")
 
 
 async def test_a_session_needs_its_signed_cookie_and_ends_with_its_token(served: Served) -> None:
