@@ -223,8 +223,11 @@ class CallTable:
         def preference(record: CallRecord) -> tuple[bool, ...]:
             # Trying a refused call again would make a new effect while an equal one is unclaimed.
             is_tried_again = bool(record.refusal) and not self.is_final(record)
+            is_of_other_task = record.position != site.position
+            # A shared call is left to the code that can take no other.
+            is_shared = record.shared_within is not None
             is_of_other_node = without_numbers(record.position) != without_numbers(site.position)
-            return record.has_other_injected(site), is_tried_again, record.position != site.position, is_of_other_node
+            return record.has_other_injected(site), is_tried_again, is_of_other_task, is_shared, is_of_other_node
 
         with self.lock:
             equal = self._calls_of(tool, fingerprint)

@@ -58,6 +58,7 @@ def error(site: str, visit: int = 1) -> tuple[Fault]:
 
 ASYNC = User(is_async=True)
 FORGETFUL_TEAM = agent(4, Option.HANDOFF, Option.FORGETS, turn(5, call(6)))
+DROPPING_TEAM = agent(5, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(6, call(7, "mail")))
 
 COMMITTED = {
     "an e-mail waits for a call whose tool a reviewer has changed": Case(
@@ -150,6 +151,9 @@ COMMITTED = {
     "a node with a handler fails while its other task pauses": Case(
         graph(1, node(2, Option.HANDLER, gather(3, task(4, call(5, "book")), task(6, call(7, "pay"))))),
         faults=error("after 5"),
+    ),
+    "a fallback repeats two teams whose handoffs drop equal calls": Case(
+        graph(1, node(2, fallback(3, Part(Kind.REPEAT, 4, (DROPPING_TEAM,), times=2))))
     ),
     "a retry runs a task within a task": Case(
         graph(1, node(2, Option.RETRY, task(3, task(4, call(5))))), faults=error("after 3")
