@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Connection
 
-from countermand.agents.batch.lines import MAX_LINES, BatchLine, InvalidBatchLine
-from countermand.agents.batch.snapshot import lines_of_0_6, with_lost_attempts
+from countermand.agents.batch.lines import DEFAULT_ID, MAX_LINES, BatchLine, InvalidBatchLine
+from countermand.agents.batch.snapshot import lines_of_0_6, recorded_attempts, with_lost_attempts
 from countermand.agents.batch.state import BatchItem, BatchSettings
 from countermand.agents.batch.store import StoredBatch, load_erased_lines, no_check
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -63,7 +63,7 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
     """Return all lines of a batch, as a file corrects and extends them. A new batch has no lines before.
 
     Raises:
-        BatchConflict: The batch would have too many lines.
+        BatchConflict: The batch would have too many lines, or has lost one that the file may repeat.
         LinesAlreadyExecuted: The file changes lines that may have effects. It is unclear if the user wants both.
     """
     batch_id = batch.state.id
@@ -73,10 +73,7 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
         raise BatchConflict(
             f"batch {batch_id!r} would have {total:,} lines, but the limit is {MAX_LINES:,}: choose another --batch"
         )
-    added = [
-        BatchItem(batch=batch_id, position=position, line=line, request=line.request_digest)
-        for position, line in enumerate(new_lines, start=len(before))
-    ]
+    added = await _new_items(batch, before, new_lines)
 
     lines = {line.id: line for line in file}
     refused: list[InvalidBatchLine] = []
@@ -97,6 +94,33 @@ async def amend(batch: StoredBatch, before: Sequence[BatchItem], file: Sequence[
     was_valid = {item.line.id for item in before if not item.line.problem}
     _check_lines_are_new([line for line in file if not line.problem and line.id not in was_valid], amended)
     return _in_file_order(amended, file)
+
+
+async def _new_items(batch: StoredBatch, before: Sequence[BatchItem], lines: Sequence[BatchLine]) -> list[BatchItem]:
+    """Make the items of added lines. Raises ``BatchConflict`` if one may have run under another pseudonym."""
+    batch_id = batch.state.id
+    key = await records_of(batch.client).word_key(batch.client)
+    recorded = {line_id for line_id, _ in await recorded_attempts(batch.client, batch_id)}
+
+    def pseudonym_of(line: BatchLine) -> str:
+        # 0.6 had no pseudonyms. If a line's row was lost, only its id still leads to the record of its saga.
+        if not line.has_default_id or line.id in recorded:
+            return ""
+        # With the batch's id in it, nobody can test a guess by running it in a batch of their own.
+        return f"text-{key.pseudonym(f'{batch_id}/{line.id}')[:16]}"
+
+    added = [
+        BatchItem(batch=batch_id, position=at, line=line, request=line.request_digest, pseudonym=pseudonym_of(line))
+        for at, line in enumerate(lines, start=len(before))
+    ]
+    # A database that was lost with its key gets its records back from Temporal.
+    unknown = sorted(filter(DEFAULT_ID.fullmatch, recorded.difference(item.id for item in (*before, *added))))
+    if unknown and any(item.pseudonym for item in added):
+        raise BatchConflict(
+            f"batch {batch_id!r} has lost the line of its saga {batch_id}/{unknown[0]}, which a line without an id may "
+            "repeat: run only the lines that are left, as another batch"
+        )
+    return added
 
 
 def _in_file_order(items: Sequence[BatchItem], file: Sequence[BatchLine]) -> list[BatchItem]:

@@ -19,19 +19,39 @@ from countermand.agents.batch.wordings import with_known_rows
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.types import Principal
 from countermand.saga.records.jobs import ownership_of_batch
+from countermand.saga.records.store import records_of
 
 STANDARD_INPUT = "-"
 """The name of standard input on the command line."""
 
+_DIGITS = 12
 
-def default_batch_id(file: BatchFile, tenant: str = Principal().tenant) -> str:
-    """Derive a batch id from a file's name and requests, so that running the same file again resumes the same batch."""
+
+async def default_batch_id(client: Client, file: BatchFile, tenant: str = Principal().tenant) -> str:
+    """Derive a batch id from a file's name and requests, so that running the same file again resumes the same batch.
+
+    The id outlasts an erasure, so its digest is keyed. But a batch that an earlier release has begun keeps its id.
+    """
+    unkeyed = unkeyed_batch_id(file, tenant)
+    records = records_of(client)
+    if (
+        await ownership_of_batch(client, unkeyed)
+        or await records.ids_in_batch(unkeyed)
+        or await records.erased_sagas(f"{unkeyed}/")
+    ):
+        return unkeyed
+    key = await records.word_key(client)
+    return unkeyed[:-_DIGITS] + key.pseudonym(unkeyed)[:_DIGITS]
+
+
+def unkeyed_batch_id(file: BatchFile, tenant: str = Principal().tenant) -> str:
+    """The id that 0.6 has given to a file's batch. Anybody can compute it from a guess of the file."""
     stem = "stdin" if file.name == STANDARD_INPUT else PurePath(file.name).stem
     # A command would take an id that begins with a dash for an option.
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).lstrip("-")[:48] or "file"
     lines = [line.model_dump_json(exclude={"cells"}) for line in file.valid]
     content = "\n".join(lines if tenant == Principal().tenant else [tenant, *lines])
-    return f"{readable}-{hashlib.sha256(content.encode()).hexdigest()[:12]}"
+    return f"{readable}-{hashlib.sha256(content.encode()).hexdigest()[:_DIGITS]}"
 
 
 async def start_file(

@@ -13,7 +13,7 @@ from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Pr
 
 MAX_LINES = 100_000
 
-_DEFAULT_ID = re.compile(r"text-[0-9a-f]{16}(\.\d+)?")
+DEFAULT_ID = re.compile(r"text-[0-9a-f]{16}(\.\d+)?")
 
 _TURN = re.compile(r"[tsm]\d+")
 """The saga of such a line would have the id of a turn in a conversation that is named like the batch."""
@@ -83,7 +83,7 @@ class BatchLine(FrozenModel):
     @property
     def has_default_id(self) -> bool:
         """Whether its id was made from its request, and so changes with it."""
-        return _DEFAULT_ID.fullmatch(self.id) is not None
+        return DEFAULT_ID.fullmatch(self.id) is not None
 
     @property
     def request_digest(self) -> str:
@@ -122,9 +122,9 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def saga_id(batch: str, line: BatchLine, attempt: int) -> str:
+def saga_id(batch: str, line_id: str, attempt: int) -> str:
     """The id of a line's saga. Every attempt has its own, because a saga id is never used twice."""
-    return f"{batch}/{line.id}" if attempt == 1 else f"{batch}/{line.id}/{attempt}"
+    return f"{batch}/{line_id}" if attempt == 1 else f"{batch}/{line_id}/{attempt}"
 
 
 def parse_saga_id(saga: str) -> tuple[str, int] | None:

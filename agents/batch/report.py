@@ -140,10 +140,10 @@ def summarize(
 
 async def read_line(client: Client, attempt: EndedAttempt) -> BatchLineResult:
     """The result of one attempt at a line, with the agent's last message."""
-    line = attempt.item.line
+    item = attempt.item
     saga = await _read_attempt(client, attempt.saga, attempt.state)
     return BatchLineResult(
-        number=line.number, id=line.shown_id, text=saga.answer, ending=attempt.state, saga=saga.report
+        number=item.line.number, id=item.shown_id, text=saga.answer, ending=attempt.state, saga=saga.report
     )
 
 
@@ -167,7 +167,7 @@ async def report_line(client: Client, item: BatchItem, executions: Mapping[str, 
     money = item.money
     return BatchReportLine(
         number=line.number,
-        id=line.shown_id,
+        id=item.shown_id,
         saga=last.report.id,
         attempt=item.attempt,
         state=outcome,

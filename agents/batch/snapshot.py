@@ -115,12 +115,16 @@ async def observe(client: Client, item: BatchItem) -> ObservedLine:
 
 async def with_lost_attempts(client: Client, batch_id: str, items: Iterable[BatchItem]) -> list[BatchItem]:
     """Add the attempts that only the sagas' records know, because the batch's rows were erased or restored."""
-    by_id = {item.line.id: item for item in items}
-    recorded = map(parse_saga_id, await records_of(client).ids_in_batch(batch_id))
-    for line_id, attempt in sorted(filter(None, recorded)):
+    by_id = {item.id: item for item in items}
+    for line_id, attempt in await recorded_attempts(client, batch_id):
         if line_id in by_id and attempt > by_id[line_id].attempt:
             by_id[line_id] = await _with_record(client, by_id[line_id], attempt)
     return [*by_id.values()]
+
+
+async def recorded_attempts(client: Client, batch_id: str) -> list[tuple[str, int]]:
+    """The ``BatchItem.id`` and the number of each attempt that has a record, in order."""
+    return sorted(filter(None, map(parse_saga_id, await records_of(client).ids_in_batch(batch_id))))
 
 
 async def with_undeclared_calls(client: Client, batch: BatchSnapshot) -> list[BatchItem]:
@@ -157,7 +161,7 @@ async def lines_of_0_6(client: Client, tenant: str, requests: Collection[str]) -
 
 async def _with_record(client: Client, item: BatchItem, attempt: int) -> BatchItem:
     """Apply the verified record of a line's last attempt, or of a later one."""
-    record = await read_closed(client, saga_id(item.batch, item.line, attempt))
+    record = await read_closed(client, saga_id(item.batch, item.id, attempt))
     if record is None:
         return item
     outcome = recorded_outcome(record)

@@ -51,7 +51,7 @@ class EndedAttempt(NamedTuple):
     @property
     def saga(self) -> str:
         """The id of its saga."""
-        return saga_id(self.item.batch, self.item.line, self.attempt)
+        return saga_id(self.item.batch, self.item.id, self.attempt)
 
 
 class BatchItem(FrozenModel):
@@ -62,6 +62,7 @@ class BatchItem(FrozenModel):
         position: Its index in the batch, from 0. Lines start in this order, which a corrected file may change.
         line: Its latest content.
         request: The ``request_digest`` with which it has run, or will run.
+        pseudonym: Replaces a default id, by which anybody could test a guess of the request after its erasure.
         attempt: The number of its last attempt; 0 before the first.
         generation: That of the batch when this attempt started.
         outcomes: Those of the attempts that have ended, by their numbers.
@@ -75,6 +76,7 @@ class BatchItem(FrozenModel):
     position: int
     line: BatchLine
     request: str
+    pseudonym: str = Field(default="", exclude_if=not_)
     attempt: int = 0
     generation: int = 0
     outcomes: dict[int, LineOutcome] = Field(default_factory=dict)
@@ -82,6 +84,16 @@ class BatchItem(FrozenModel):
     is_omitted: bool = False
     cancel_reason: str = ""
     has_called_undeclared: bool = Field(default=False, exclude_if=not_)
+
+    @property
+    def id(self) -> str:
+        """Its id within the ids of its sagas, which the audit log keeps for good."""
+        return self.pseudonym or self.line.id
+
+    @property
+    def shown_id(self) -> str:
+        """Its id in reports."""
+        return self.line.label or self.id
 
     @property
     def identity(self) -> str:
@@ -96,7 +108,7 @@ class BatchItem(FrozenModel):
     @property
     def saga(self) -> str:
         """The id of its last attempt's saga."""
-        return saga_id(self.batch, self.line, self.attempt)
+        return saga_id(self.batch, self.id, self.attempt)
 
     @property
     def saga_state(self) -> SagaState | None:

@@ -25,7 +25,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 
 from countermand.saga.audit.chain import AuditReceipt
-from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, WordIndexRow
+from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow
 from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries, digest
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
@@ -208,7 +208,7 @@ class SagaRecordStore(ClosedSagaStore):
 
     async def erase_claim(self, client: Client, action: str, saga_id: str) -> None:
         """Keep a recorded saga's action done, by a claim that shows neither the saga nor the action."""
-        name = (await self._word_key(client)).pseudonym(action)
+        name = (await self.word_key(client)).pseudonym(action)
         anonymous = claims.sealed_claim(name, claims.ERASED, microseconds(datetime.now(UTC)), envelope_of(client))
         await self._write(partial(claims.erase_claim, action, saga_id, anonymous))
 
@@ -254,37 +254,32 @@ class SagaRecordStore(ClosedSagaStore):
         """Return the words of a search as the index has them, the rarest first, once that has all records."""
         if not text:
             return []
-        key = await self.index_words(client)
+        # Without a record, nothing shows whether this process has the right payload key, so it creates no index.
+        has_records = await self._rows(select(RecordRow.id).limit(1))
+        key = await self.index_words(client) if has_records else words.WordKey.new()
         # A text of nothing but punctuation is a word that no saga has.
         return await self._read(partial(words.rarest_first, key.digests(words.words_in(text) or [text])), default=[])
 
-    async def _word_key(self, client: Client) -> words.WordKey:
-        """Return the key of the index, which the first caller creates."""
-        new_key = await seal(client, words.WordKey.new(), words.KEY_LOCATION)
-        await self._write(partial(words.create, new_key))
-        stored = await self._rows(select(WordIndexRow.key))
-        return await unseal(client, stored[0].key, words.KEY_LOCATION, words.WordKey)
+    async def word_key(self, client: Client) -> words.WordKey:
+        """Return the key of the index and of pseudonyms. The first caller creates it, which is usually the janitor."""
+        stored = await self._read(words.read_key, default=None)
+        if stored is None:
+            # This raises in a process with a wrong payload key, which would create a key that no other can read.
+            await self._list_items(client, select(func.max(RecordRow.id)))
+            new_key = await seal(client, words.WordKey.new(), words.KEY_LOCATION)
+            await self._write(partial(words.create, new_key))
+            stored = await self._read(words.read_key, default=None) or new_key
+        return await unseal(client, stored, words.KEY_LOCATION, words.WordKey)
 
     @override
     async def index_words(self, client: Client) -> words.WordKey:
+        key = await self.word_key(client)
         first_leaf = 0
-        while True:
-            read = partial(words.read_backlog, first_leaf, _INDEXED_AT_ONCE)
-            backlog = await self._read(read, default=words.Backlog(None, ()))
-            if backlog.key is None:
-                if not backlog.versions:
-                    return words.WordKey.new()
-                # This raises in a process with a wrong payload key, which would create a key that no other can read.
-                await self._list_items(client, select(func.max(RecordRow.id)))
-                await self._word_key(client)
-                continue
-
-            key = await unseal(client, backlog.key, words.KEY_LOCATION, words.WordKey)
-            if not backlog.versions:
-                return key
-            by_leaf = {version.leaf: await _index_entries(client, key, version) for version in backlog.versions}
+        while backlog := await self._read(partial(words.read_backlog, first_leaf, _INDEXED_AT_ONCE), default=()):
+            by_leaf = {version.leaf: await _index_entries(client, key, version) for version in backlog}
             await self._write(partial(words.add, by_leaf))
             first_leaf = max(by_leaf) + 1
+        return key
 
     async def by_end(
         self,

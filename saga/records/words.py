@@ -16,7 +16,7 @@ import secrets
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple, Self
+from typing import Self
 
 from pydantic import Field
 from sqlalchemy import Connection, Row, delete, func, insert, select, update
@@ -57,7 +57,7 @@ def words_of(names: Iterable[str | None], steps: Sequence[RecordedStep]) -> set[
 
 
 class WordKey(FrozenModel):
-    """The key of the index. It also names the claims of erased users, so it must never be replaced."""
+    """The key of the index. It also names batches, lines and erased claims, so it must never be replaced."""
 
     secret: str = Field(repr=False)
 
@@ -80,21 +80,14 @@ type UnindexedVersion = Row[int, bytes, bytes, str, str | None, str, str]
 """A version's leaf, its encrypted list item and body, and its record's tenant, user, saga and execution."""
 
 
-class Backlog(NamedTuple):
-    """The index's key, if it has one, and the first versions of records that it lacks."""
-
-    key: bytes | None
-    versions: Sequence[UnindexedVersion]
-
-
 def read_key(connection: Connection) -> bytes | None:
     """Read the encrypted key; None if there is no index yet."""
     return connection.scalar(select(WordIndexRow.key))
 
 
-def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Backlog:
+def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Sequence[UnindexedVersion]:
     """Read the versions that were skipped, from a leaf on; or if there are none, the new ones."""
-    next_leaf, key = connection.execute(select(WordIndexRow.next_leaf, WordIndexRow.key)).first() or (0, None)
+    next_leaf = connection.scalar(select(WordIndexRow.next_leaf)) or 0
     leaf = RecordVersionRow.leaf
     location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
     versions = (
@@ -106,7 +99,7 @@ def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Backlog
     # These are two queries, since no index would serve one with OR.
     skipped = versions.where(leaf.in_(select(WordRow.word).where(WordRow.word.between(first_leaf, next_leaf - 1))))
     new = versions.where(leaf >= next_leaf)
-    return Backlog(key, connection.execute(skipped).all() or connection.execute(new).all())
+    return connection.execute(skipped).all() or connection.execute(new).all()
 
 
 def create(key: bytes, connection: Connection) -> None:

@@ -75,13 +75,13 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -
                 line = attempt.item.line
                 row: JsonObject = {
                     "number": line.number,
-                    "id": line.id,
+                    "id": attempt.item.id,
                     "text": line.text,
                     "state": attempt.state,
                     "attempt": attempt.attempt,
                     "saga": attempt.saga,
                 }
-                topic.put(f"line/{line.id}", row)
+                topic.put(f"line/{attempt.item.id}", row)
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
 
     failures = await read_failures(client, batch)

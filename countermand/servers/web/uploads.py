@@ -146,7 +146,7 @@ async def _batch_id(call: RequestContext, upload: BatchUpload, file: BatchFile) 
             graph=chat.graph.name,
             principal=call.user.principal,
         )
-    batch_id = default_batch_id(file, call.user.tenant)
+    batch_id = await default_batch_id(chat.client, file, call.user.tenant)
     # A batch that does not exist yet will be this user's.
     owner = await ownership_of_batch(chat.client, batch_id) or Ownership.of(call.user.principal)
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")

@@ -103,12 +103,13 @@ async def run_file(
     if of_file.dry_run:
         return COMMITTED
 
-    name = checked_id("--batch", batch or read.result_of or default_batch_id(read))
-    batches.check_batch_id(name)
+    if given_name := batch or read.result_of:
+        batches.check_batch_id(checked_id("--batch", given_name))
     owner = Principal(user=local_user())
     queue = queue_of_batches(selected.task_queue)
 
     async with temporal_client(selected.settings, selected.tools) as client:
+        name = given_name or await default_batch_id(client, read)
         settings = BatchSettings(
             model=chosen,
             graph=selected.graph,

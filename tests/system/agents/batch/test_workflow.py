@@ -88,7 +88,7 @@ class Batch:
         return status, seen
 
     async def result(self, place: int, attempt: int = 1) -> TurnResult:
-        saga = saga_id(self.id, self.lines[place], attempt)
+        saga = saga_id(self.id, self.lines[place].id, attempt)
         return await self.env.client.get_workflow_handle_for(GraphTurn.run, saga).result()
 
 

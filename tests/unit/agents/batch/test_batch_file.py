@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from openpyxl import Workbook
 
 from countermand.agents.batch.batch_file import BatchFile, read_batch
-from countermand.agents.batch.launch import default_batch_id
+from countermand.agents.batch.launch import unkeyed_batch_id
 from countermand.agents.batch.lines import MAX_LINES, BatchInvalid
 from countermand.agents.batch.templates import LineTemplates, Wording
 from countermand.agents.batch.workbooks import MAX_UNPACKED_BYTES
@@ -92,7 +92,7 @@ def test_a_file_has_the_ids_that_release_0_6_has_stored(
     content: str, options: dict[str, Any], batch: str, digest: str
 ) -> None:
     file = read(content, **options)
-    assert (default_batch_id(file), file.lines[0].request_digest[:12]) == (batch, digest)
+    assert (unkeyed_batch_id(file), file.lines[0].request_digest[:12]) == (batch, digest)
 
 
 def test_any_text_is_an_id_and_any_name_a_user() -> None:
