@@ -121,7 +121,8 @@ class EffectOptions(ToolOptions, total=False):
             result, and any other is refused.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
         purchase: The argument that names what is bought, so that a delivery with ``paid_by`` costs nothing more.
-        paid_by: The tool that must first pay for the same ``purchase``.
+        paid_by: The tool that must first pay for the same ``purchase``. The payment of an earlier saga counts if
+            ``once_per`` returns it again, and this tool is ``once_per`` purchase too.
         list_effects: Lists the tool's effects at its provider, for ``countermand saga reconcile``.
         money: What the call does with the ``Money`` in its result, for reports: ``hold``, ``capture`` or ``refund``.
         summary: The call in notices and order lists, from its arguments and result: ``"{nights} nights in {city}"``.

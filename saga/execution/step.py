@@ -56,6 +56,8 @@ _RECHECK_BACKOFF = Backoff(5)
 
 _AT_ONCE = timedelta(milliseconds=1)
 
+REUSED_PAYMENTS = "a reused payment covers a delivery"
+
 
 @dataclass(eq=False)
 class SagaStep:
@@ -201,6 +203,12 @@ class SagaStep:
     def was_done_before(self) -> bool:
         """Whether the step reused the result of an earlier call (``once_per``)."""
         return self.once_per.is_duplicate and self.forward.outcome is CallOutcome.DONE
+
+    @property
+    def reuses_payment(self) -> bool:
+        """Whether the step repeats an earlier call for a ``purchase``, on which a delivery may then rely."""
+        is_reused = self.once_per.is_duplicate and self.forward.outcome is not CallOutcome.REFUSED
+        return is_reused and self.tool.purchase is not None and workflow.patched(REUSED_PAYMENTS)
 
     @property
     def may_be_in_effect(self) -> bool:

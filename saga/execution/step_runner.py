@@ -59,7 +59,8 @@ class StepRunner:
             await self._call(step)
         self._at_locks = [other for other in self._at_locks if other is not step]
         self._ledger.journal.record_outcome(step)
-        if step.leaves_no_effect:
+        # Until this saga has a record, only the lock keeps a payment that it relies on from being revoked.
+        if step.leaves_no_effect and not step.reuses_payment:
             self._ledger.locks.release([step])
             self._ledger.locks.release_probe_lock(step)
 

@@ -156,7 +156,7 @@ class ActionFinder:
         visible_from = recorded.ended + tool.visible_within
         if asked_at < visible_from:
             return OncePerStatus(name=name, state="undecided", look_again_in=visible_from - asked_at)
-        return OncePerStatus(name=name, state="free", gone=claimant if is_own else None)
+        return OncePerStatus(name=name, state="free", is_effect_gone=True, gone=claimant if is_own else None)
 
 
 async def anonymize_claims(client: Client, saga_id: str) -> None:

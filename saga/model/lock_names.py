@@ -152,6 +152,7 @@ class OncePerStatus(FrozenModel):
             ``withheld``: it has its effect, but the result is another user's, or was erased.
         args: The digest of the arguments with which it was ``done``. The histories of 0.6 lack it.
         look_again_in: Set if the effect was not found, but may be hidden for this long.
+        is_effect_gone: The action is free only because its effect has ended outside its saga.
         gone: The step of the asking saga whose effect was found gone, if that has freed the action.
     """
 
@@ -160,4 +161,5 @@ class OncePerStatus(FrozenModel):
     result: JsonObject | None = None
     args: str = Field(default="", exclude_if=not_)
     look_again_in: timedelta | None = None
+    is_effect_gone: bool = Field(default=False, exclude_if=not_)
     gone: StepId | None = None

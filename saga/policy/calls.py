@@ -41,6 +41,7 @@ class ValidatedCall:
         action: With ``once_per``, the name of the call's business action.
         locks: The names of its locks, if a function of its tool computes them.
         repeated: An earlier call has done that action, so this call gets its result, and has no effect.
+        replaces_gone_effect: An earlier call has done that action, but its effect has ended outside its saga.
         current: The values that the call would replace, for the person who approves it.
     """
 
@@ -51,6 +52,7 @@ class ValidatedCall:
     action: str = ""
     locks: tuple[str, ...] = ()
     repeated: bool = False
+    replaces_gone_effect: bool = False
     current: JsonObject | None = field(default=None, compare=False)
 
 

@@ -27,7 +27,7 @@ from temporalio import workflow
 from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_scheduling import call_price, call_read
 from countermand.saga.execution.executor import SagaExecutor
-from countermand.saga.execution.step import SagaStep
+from countermand.saga.execution.step import REUSED_PAYMENTS, SagaStep
 from countermand.saga.execution.step_locks import find_once_per_status
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.activity_inputs import InnerCallRules
@@ -36,6 +36,7 @@ from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import StepId
+from countermand.saga.model.lock_names import arguments_in
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
@@ -450,7 +451,8 @@ class PolicyGuard:
             # If the look-up failed because the saga is stopping, that is the error to raise.
             self.saga.check_open()
             raise PolicyRefused("once_per", str(error)) from error
-        return replace(call, action=earlier.name, repeated=earlier.state == "done")
+        is_done = earlier.state == "done"
+        return replace(call, action=earlier.name, repeated=is_done, replaces_gone_effect=earlier.is_effect_gone)
 
     async def _with_price(self, call: ValidatedCall) -> ValidatedCall:
         """Add a call's price if a limit needs it, or if a person may have to approve the call and should see it.
@@ -496,6 +498,8 @@ class PolicyGuard:
         if not call.tool.paid_by:
             return []
         steps = self.spending.steps(call.tool.paid_by)
+        if _is_only_delivery(call):
+            steps += [step for step in self.saga.steps if step.reuses_payment]
         return [step for step in steps if _pays(step, call) and step.undo.status is CompensationStatus.NONE]
 
     def _check_paid(self, call: ValidatedCall, *, must_be_done: bool = False) -> None:
@@ -514,10 +518,17 @@ class PolicyGuard:
         payments = self._payments(call)
         if must_be_done:
             payments = [step for step in payments if step.forward.outcome is CallOutcome.DONE]
-        if not payments:
-            # The saga does not know the payments of earlier messages, and a model would simply pay again.
-            reason = f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first, in the same request"
-            raise PolicyRefused("unpaid", f"{reason}: if an earlier request has paid, don't pay again")
+        if payments:
+            return
+
+        payer = self._tools.get(tool.paid_by)
+        if payer and payer.once_per and _is_only_delivery(call) and workflow.patched(REUSED_PAYMENTS):
+            advice = "repeat that call with the same arguments, which takes no more money"
+        else:
+            # The saga can't see the payments of earlier messages, and a model would simply pay again.
+            advice = "don't pay again"
+        reason = f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first, in the same request"
+        raise PolicyRefused("unpaid", f"{reason}: if an earlier request has paid, {advice}")
 
     async def _ask(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> ApprovalOutcome:
         """Request a person's approval of a step, and wait until the request is closed."""
@@ -551,6 +562,15 @@ class PolicyGuard:
 
         step.record_approval(approval.answer)
         admitted.awaits_approval = False
+
+
+def _is_only_delivery(call: ValidatedCall) -> bool:
+    """Whether ``once_per`` ensures that no other saga has delivered a call's purchase, or will.
+
+    Only then may the payment of an earlier saga count. ``once_per`` returns that only to its own user.
+    """
+    is_once_per_purchase = bool(call.action) and set(arguments_in(call.tool.once_per)) <= {call.tool.purchase}
+    return is_once_per_purchase and not call.replaces_gone_effect
 
 
 def _pays(payment: SagaStep, call: ValidatedCall) -> bool:
