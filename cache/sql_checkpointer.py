@@ -13,14 +13,14 @@ deltas, which omit the messages that a newer checkpoint also contains::
     turn 3    the whole state                                     the next turn reads this one row
 
 A worker can stall in the middle of a write, and finish it after another worker has taken its turn over. The database
-rejects that write by its ``FencingToken``. If the conversation was erased meanwhile, a tombstone rejects it, and no
-other conversation gets that name until the tombstone expires.
+rejects that write by its ``FencingToken``. If the thread was erased meanwhile, a tombstone rejects it, and no other
+conversation gets that name until the tombstone expires.
 """
 
 import asyncio
 import math
 import threading
-from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from datetime import UTC, datetime
@@ -262,6 +262,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
         }
         self._raise_fence = _unless_higher(insert(_FenceRow.__table__))
         self._token: FencingToken | None = None
+        self._sources: tuple[str, ...] = ()
         # SQLite allows one writer. Without this lock the others would poll, with pauses of up to 100 ms.
         self._one_writer = threading.Lock() if is_sqlite else nullcontext()
 
@@ -274,6 +275,12 @@ class SqlCheckpointer(ThreadedCheckpointer):
         fenced = copy(self)
         fenced._token = token  # noqa: SLF001 - a copy of this object
         return fenced
+
+    def derived_from(self, thread: str) -> Self:
+        """Return a copy for what other threads keep of this one. Its writes raise ``ThreadErased`` once that is."""
+        derived = copy(self)
+        derived._sources = (thread,)  # noqa: SLF001 - a copy of this object
+        return derived
 
     def highest_token(self, thread: str) -> int:
         """Return the number of the highest token that was used for a thread; 0 if none was."""
@@ -368,9 +375,10 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def store(self, rows: Sequence[SerializedRow]) -> None:
         """Store rows in one transaction, with the result of storing them one by one. Raises ``ThreadErased``."""
         by_statement = self._sealed(rows)
+        threads = {*self._sources, *(row.key["thread"] for row in rows)}
         if by_statement:
             with self._writing() as connection:
-                if erased := connection.scalar(_ERASED_AMONG, {"threads": [*{row.key["thread"] for row in rows}]}):
+                if erased := connection.scalar(_ERASED_AMONG, {"threads": [*threads]}):
                     raise ThreadErased(f"the thread {erased} was erased")
                 for statement, parameters in by_statement.items():
                     connection.execute(statement, parameters)
@@ -443,17 +451,24 @@ class SqlCheckpointer(ThreadedCheckpointer):
         """Erase threads, also from SQLite's write-ahead log."""
         for batch in batched(threads, _DELETE_BATCH_SIZE, strict=False):
             with self._writing() as connection:
+                # The fences come first: on PostgreSQL that waits for a write under way, whose rows are then found.
+                connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(batch), _FenceRow.issuer != _TOMBSTONE))
                 for table in (_WriteRow, _CheckpointRow):
                     connection.execute(delete(table).where(table.thread.in_(batch)))
-                connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(batch), _FenceRow.issuer != _TOMBSTONE))
         if threads:
             truncate_journal(self._engine)
 
-    def add_tombstone(self, thread: str) -> None:
-        """Reject all further checkpoints of a thread that is about to be erased, until ``delete_idle`` allows them."""
-        tombstone = {"thread": thread, "issuer": _TOMBSTONE, "number": math.ceil(datetime.now(UTC).timestamp() / 60)}
+    def add_tombstones(self, threads: Iterable[str]) -> None:
+        """Reject all further checkpoints of threads that are about to be erased, until ``delete_idle`` allows them."""
+        tombstone = {"issuer": _TOMBSTONE, "number": math.ceil(datetime.now(UTC).timestamp() / 60)}
+        for batch in batched(threads, _DELETE_BATCH_SIZE, strict=False):
+            with self._writing() as connection:
+                connection.execute(self._raise_fence, [{**tombstone, "thread": thread} for thread in batch])
+
+    def remove_tombstone(self, thread: str) -> None:
+        """Accept checkpoints again, for a new thread with the name of an erased one."""
         with self._writing() as connection:
-            connection.execute(self._raise_fence, tombstone)
+            connection.execute(delete(_FenceRow).filter_by(thread=thread, issuer=_TOMBSTONE))
 
     def has_tombstone(self, thread: str) -> bool:
         """Whether a thread was erased, and still rejects all checkpoints."""

@@ -19,6 +19,7 @@ from sqlalchemy import Connection, select
 from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
 from temporalio.service import RPCError
 
+from countermand.agents.batch.lines import parse_saga_id
 from countermand.agents.batch.maintenance import erase_batches, find_unfinished_batch
 from countermand.agents.chat.session_state import TurnState, turn_id_of
 from countermand.agents.chat.store import ConversationStore, messages_of, sessions_of
@@ -130,7 +131,8 @@ async def forget(
     logged = await database_of(client).read(partial(_logged_sagas, sagas))
     # Only its stored conversation may still lead to the salt of a turn without a saga.
     had_salt = await _delete_salts(salts, sagas)
-    await bounded_gather(partial(asyncio.to_thread, threads.add_tombstone), sessions)
+    # A batch's line has a thread of its own, named like its saga.
+    await asyncio.to_thread(threads.add_tombstones, [*sessions, *filter(parse_saga_id, sagas)])
     await asyncio.to_thread(threads.delete_threads, [*messages, *sagas, *recordings, *sessions])
     batches = await erase_batches(client, owner)
     await bounded_gather(partial(anonymize_claims, client), recorded)

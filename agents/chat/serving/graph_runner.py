@@ -272,6 +272,11 @@ class _ServedGraphRun:
         if self._is_in_session:
             # A session makes a turn's first run only once, also after a reset. This saves most turns a transaction.
             return FencingToken(self._thread, before_turn + 1)
+        # An erased batch may be run again if it has had no effect. Its lines then get their former ids.
+        if not self._turn.session and await asyncio.to_thread(store.has_tombstone, self._thread):
+            if not await self._is_current():
+                raise ThreadTakenOver(self._thread)
+            await asyncio.to_thread(store.remove_tombstone, self._thread)
         while True:
             highest = await asyncio.to_thread(store.highest_token, self._thread)
             has_later_turn = highest >= before_turn + _TOKENS_PER_TURN

@@ -260,6 +260,11 @@ class RunRecorder(BaseCallbackHandler):
 
     async def save(self, store: BaseCheckpointSaver[Any], application: str, thread: str) -> None:
         """Add the run to the recording of a conversation. A second save of the same run replaces the first."""
+        from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+        if self.recorded.turn and isinstance(store, SqlCheckpointer):
+            # A worker that has stalled may end a served run after its user was erased.
+            store = store.derived_from(thread)
         owner = _owner_id(self.recorded.principal)
         # With separate checkpointers, two tenants or applications may use the same thread id.
         conversation = fast_digest([application, owner, thread])

@@ -200,11 +200,13 @@ def assert_fences(database: str | Path) -> None:
         (saved,) = saver.list(thread("fenced"))
         assert saved.pending_writes == [("choose", "hotel", "Plaza"), ("extend", "nights", 2)]
 
-        saver.add_tombstone("fenced")
+        saver.add_tombstones(["fenced"])
         saver.delete_thread("fenced")
         saver.delete_idle(datetime.now(UTC) - timedelta(days=1))
         with pytest.raises(CountermandError, match="was erased"):
             next_turn.put_writes(at, [("hotel", "Plaza")], "choose")
+        with pytest.raises(CountermandError, match="was erased"):
+            saver.derived_from("fenced").put(thread("recording"), empty_checkpoint(), {}, {})
         saver.delete_idle(datetime.now(UTC) + timedelta(days=1))
         saver.put(thread("fenced"), empty_checkpoint(), {}, {})
 

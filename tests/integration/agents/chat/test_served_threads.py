@@ -8,7 +8,7 @@ import sqlite3
 import threading
 import uuid
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -49,6 +49,7 @@ from countermand.saga.audit.log import SaltStore
 from countermand.saga.history.load import read_report
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Scripted, chain
@@ -489,6 +490,54 @@ async def test_a_write_that_stalls_until_its_run_is_replaced_is_not_stored(
 
         assert ((await saying).ending, desk.made) == ("committed", ["flight", "hotel"])
         assert (await chat.asay("What did you say?")).text == "I said: A hotel too."
+
+
+@pytest.mark.real_temporal
+async def test_a_write_that_stalls_until_its_line_is_erased_is_not_stored(
+    sagas: Countermand, valkey: RedisServer, tmp_path: Path
+) -> None:
+    is_writing, may_write, has_written = threading.Event(), threading.Event(), threading.Event()
+
+    class StallingCheckpointer(SqlCheckpointer):
+        @override
+        def store(self, rows: Sequence[SerializedRow]) -> None:
+            is_writing.set()
+            may_write.wait()
+            try:
+                super().store(rows)
+            finally:
+                has_written.set()
+
+    def answer(_state: MessagesState) -> dict[str, object]:
+        return {"messages": [AIMessage("Noted.")]}
+
+    client = await sagas.client()
+    ada = Principal(user=uuid.uuid4().hex)
+    line = f"{uuid.uuid4().hex}/1"
+    with closing(StallingCheckpointer(tmp_path / "threads.db", None)) as store:
+        builder: Any = StateGraph(MessagesState)
+        graph = sagas.serve(builder.add_node(answer).add_edge(START, "answer").compile(store), name="stalling")
+        turn = TurnInput(text="I need insulin", graph=graph, principal=ada)
+        run = await client.start_workflow(GraphTurn.run, turn, id=line, task_queue=graph.task_queue)
+        await asyncio.to_thread(is_writing.wait)
+        await run.terminate()
+        await recover(client, line)
+
+        async def is_erased() -> bool:
+            async with RedisConnection(valkey.url, PATIENT) as redis:
+                with suppress(ErasureRefused), closing(SaltStore(salts_location(sagas.settings))) as salts:
+                    return bool(await forget(client, redis, salts, store, user=str(ada.user)))
+            return False
+
+        await until(is_erased)
+        may_write.set()
+        await asyncio.to_thread(has_written.wait)
+        assert "insulin" not in repr([*store.list(None)])
+
+        # The line has had no effect, so its batch may be run again.
+        again = turn.model_copy(update={"text": "I need nothing"})
+        result = await client.execute_workflow(GraphTurn.run, again, id=line, task_queue=graph.task_queue)
+        assert result.text == "Noted."
 
 
 @pytest.mark.real_temporal
