@@ -4,6 +4,7 @@ Code may choose its fallback by the class of an error, by its attributes, or by 
 tried again, so its repeat needs all of these, also in the process that resumes the run.
 """
 
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -53,7 +54,33 @@ class ToolAttemptResult:
         for name, value in {**arguments, **vars(self.raised)}.items():
             with suppress(ValueError):
                 attributes[name] = _storable(name, value)
-        return RefusalForm(raised=_name_of(type(self.raised)), attributes=attributes)
+        response = _status_and_body(vars(self.raised).get("response"))
+        return RefusalForm(raised=_name_of(type(self.raised)), attributes=attributes, response=response)
+
+
+@dataclass(frozen=True)
+class RecordedResponse:
+    """Stands in for the HTTP response of a rebuilt error, under the names that httpx and requests share."""
+
+    status_code: int
+    text: str
+
+    def json(self) -> JsonValue:
+        """Parse the body."""
+        return json.loads(self.text)
+
+
+def _status_and_body(response: object) -> tuple[int, str] | None:
+    """What may be stored of an HTTP response; None for any other value. Its request has the caller's credentials."""
+    status = getattr(response, "status_code", None)
+    # The public ``content`` of a streamed response would wait for the network.
+    content = getattr(response, "_content", None)
+    if not isinstance(status, int) or not isinstance(content, bytes):
+        return None
+    try:
+        return status, json.dumps(_storable("body", json.loads(content)), ensure_ascii=False)
+    except ValueError, RecursionError:
+        return status, _masked_text(content.decode(errors="replace"))
 
 
 def _storable(name: str, value: object) -> JsonValue:
@@ -74,12 +101,13 @@ def error_in_form(form: RefusalForm) -> Exception | None:
     # The code that gets the error may change its attributes.
     attributes = deepcopy(form.attributes)
     args = attributes.pop("args", "")
+    response = {"response": RecordedResponse(*form.response)} if form.response else {}
     for kind in _descendants(Exception):
         if _name_of(kind) == form.raised:
             with suppress(TypeError):  # Some built-in classes need arguments.
                 error = kind.__new__(kind)
                 error.args = tuple(args) if isinstance(args, list) else (args,)
-                vars(error).update(attributes)
+                vars(error).update(attributes, **response)
                 return error
     return None
 

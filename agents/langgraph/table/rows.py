@@ -61,11 +61,13 @@ class RefusalForm(FrozenModel):
     Attributes:
         raised: The qualified name of the error's class.
         attributes: The error's attributes that are JSON, with their secrets masked. ``args`` is a list, or its text.
+        response: The status and the masked body of the error's HTTP response, if it has one.
         returned: The recorded value that it has returned instead.
     """
 
     raised: str = ""
     attributes: JsonObject = Field(default={})
+    response: tuple[int, Text] | None = None
     returned: JsonObject | None = None
 
 

@@ -5,9 +5,12 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from io import BytesIO
 from typing import Any
 
+import httpx
 import pytest
+import requests
 from langchain_core.tools import StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
@@ -95,6 +98,49 @@ def test_a_node_that_runs_again_gets_the_same_error_and_keeps_its_fallback(
 
     assert (run_twice(sagas, work, again=again, rollback=rollback), bank.paid) == ("committed", ["B"])
     assert errors == [("card A is declined", "no_funds")] * 2
+
+
+def httpx_response(body: bytes) -> Any:
+    return httpx.Response(402, content=body, request=httpx.Request("POST", "http://bank.test"))
+
+
+def requests_response(body: bytes) -> Any:
+    response = requests.Response()
+    response.status_code = 402
+    response.raw = BytesIO(body)
+    assert response.content == body
+    return response
+
+
+@pytest.mark.parametrize("respond", [httpx_response, requests_response])
+@pytest.mark.parametrize("is_json", [True, False])
+def test_a_resumed_node_reads_the_http_response_of_its_refusal(
+    sagas: Countermand, respond: Callable[[bytes], Any], *, is_json: bool
+) -> None:
+    bank = Bank([])
+    errors = (httpx.HTTPStatusError, requests.HTTPError)
+    body = b'{"code": "no_funds", "client_secret": "hunter2"}' if is_json else b"no_funds: 4242 4242 4242 4242"
+    texts: list[str] = []
+
+    @compensable(undo=lambda _: bank.paid.pop(), refusals=errors, alternatives=["card"])
+    def pay(card: str) -> str:
+        if card == "A":
+            respond(body).raise_for_status()
+        return bank.pay(card)
+
+    def work() -> None:
+        try:
+            pay("A")
+        except errors as error:
+            response: Any = error.response
+            texts.append(response.text)
+            code = response.json()["code"] if is_json else response.text.partition(":")[0]
+            if (response.status_code, code) == (402, "no_funds"):
+                pay("B")
+
+    assert (run_twice(sagas, work, again="resume"), bank.paid) == ("committed", ["B"])
+    assert "hunter2" not in texts[1]
+    assert "4242 4242 4242 4242" not in texts[1]
 
 
 def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> None:
