@@ -32,7 +32,7 @@ from countermand import (
 from countermand.agents import revoke_transaction
 from countermand.agents.chat.client import ChatClient
 from countermand.cli.commands.chat.repl import ChatTerminal
-from countermand.operations import NotRevocable
+from countermand.operations import NotRevocable, ResidualAction, ResidualDecision, decide
 from countermand.runtime.databases import log_location
 from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.revocation.client import RevocationReport
@@ -348,6 +348,21 @@ def test_a_reused_result_is_not_taken_for_a_call_that_was_undone(shop: Shop) -> 
     shop.commit("seat:1 add:lamp")
 
     assert outcomes(shop.preview(id=first)) == ["conflict"]
+
+
+def test_an_operator_can_overrule_a_later_saga_that_staff_have_undone_by_hand(shop: Shop) -> None:
+    async def overrule() -> None:
+        decision = ResidualDecision(step_no=1, choice=ResidualAction.OVERWRITE, by="grace")
+        await decide(await shop.sagas.client(), older, decision)
+
+    older = shop.commit("add:lamp")
+    shop.commit("add:desk")
+    shop.provider.cart.remove("desk")
+
+    assert shop.revoke(older, despite_conflicts=True) == "needs_attention"
+    asyncio.run(overrule())
+
+    assert (shop.sagas.report(older).state, shop.provider.cart) == ("compensated", [])
 
 
 def test_an_older_saga_is_no_conflict_when_its_revocation_has_ended_later(shop: Shop) -> None:
