@@ -52,6 +52,9 @@ async def findings_of_calls(injector: FaultInjector, writes: Sequence[ObservedWr
         if write.tool.name in unseen and not write.is_irreversible:
             problem = f"{write.description} has reported success, and the providers' state has not changed"
             advice = "Check that the tool saves its change. If it does, pass a state= that shows it."
+        elif write.was_pending and write.tool.probe_by == "values":
+            problem = f"{write.description} has returned Pending, and its probe can't tell it from an equal call"
+            advice = "Let the probe look for call.key or call.reference, and declare probe_by='key' or 'reference'."
         elif write.has_lagging_read:
             problem = f"the read= of {write.description} does not show the call's change"
             advice = "Read without a cache or a replica, and return every field."

@@ -112,7 +112,7 @@ class UserCode:
             return
         self.functions.append(function)
 
-        names = [name for code in _nested(function.__code__) for name in (*code.co_names, *code.co_freevars)]
+        names = names_in(function)
         variables = variables_of(function)
         pending = [(name, variables[name]) for name in dict.fromkeys(names) if name in variables]
         pending.append(("self", owner))
@@ -180,6 +180,11 @@ def _files_installed_in(folder: Path) -> set[Path]:
     # ``importlib.metadata`` would also list the user's sources, from the ``egg-info`` of an editable install.
     records = [record.read_text(encoding="utf-8") for record in folder.glob("*.dist-info/RECORD")]
     return {folder / row[0] for row in csv.reader("\n".join(records).splitlines()) if row}
+
+
+def names_in(function: FunctionType) -> list[str]:
+    """The global and enclosed variables, and the attributes, that a function's code names."""
+    return [name for code in _nested(function.__code__) for name in (*code.co_names, *code.co_freevars)]
 
 
 def variables_of(function: FunctionType) -> dict[str, object]:

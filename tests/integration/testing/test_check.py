@@ -5,6 +5,7 @@
 
 import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -24,6 +25,7 @@ from countermand import (
     Call,
     Countermand,
     CountermandError,
+    Pending,
     ToolRefused,
     compensable,
     irreversible,
@@ -190,6 +192,27 @@ def undo_reads_a_context_variable(agency: Agency, *, repaired: bool) -> list[Bas
     return [booking(agency, undo=cancel)]
 
 
+NUMBERS: dict[str, dict[str, int | None]] = {"by key": {}}
+
+
+def remembered_number(key: str) -> int | None:
+    return NUMBERS["by key"].get(key)
+
+
+def undo_reads_a_modules_variable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @tool
+    def book(item: str, idempotency_key: str) -> int | None:
+        """Book an item."""
+        NUMBERS["by key"][idempotency_key] = agency.book(item, idempotency_key)
+        return NUMBERS["by key"][idempotency_key]
+
+    def cancel(call: Call) -> None:
+        if repaired or remembered_number(call.key):
+            agency.cancel(call)
+
+    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
+
+
 def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     @irreversible(approval="never", outbox=repaired)
     @tool
@@ -211,6 +234,7 @@ PLANTED: dict[Callable[..., list[BaseTool]], tuple[InjectedFault, str]] = {
     undo_needs_the_result: (InjectedFault.LOST_RESPONSE, "Take an idempotency_key"),
     provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "A call can land after its undo"),
     undo_reads_a_context_variable: (InjectedFault.KILL, "undo_context="),
+    undo_reads_a_modules_variable: (InjectedFault.KILL, "what only the calling process has"),
     mail_is_sent_first: (InjectedFault.REFUSAL, "after mail: call it last, or declare outbox=True"),
 }
 each_agent = pytest.mark.parametrize("tools_of", PLANTED, ids=lambda tools_of: tools_of.__name__)
@@ -283,6 +307,55 @@ def test_a_late_request_that_its_fence_rejects_is_not_resent() -> None:
     report = report_of(agency, [book], faults=[InjectedFault.LATE_REQUEST])
 
     assert (report.passed, rejected) == (True, ["flight"])
+
+
+@pytest.mark.parametrize("has_state", [True, False])
+def test_a_kill_spares_the_variables_of_a_provider(*, has_state: bool) -> None:
+    rows: list[str] = []
+    items: dict[str, str] = {}
+
+    @compensable(undo=lambda call: rows.remove(items.pop(call.key)), probe=lambda call: call.key in items)
+    def book(item: str, idempotency_key: str) -> None:
+        """Book an item."""
+        rows.append(item)
+        items[idempotency_key] = item
+
+    report = report_of(Agency(), [book], state=rows.copy if has_state else None, faults=[InjectedFault.KILL])
+
+    assert (report.passed, rows, items) == (True, [], {}), str(report)
+
+
+def test_a_kill_leaves_the_variables_as_it_has_found_them() -> None:
+    agency = Agency()
+    known = len(NUMBERS["by key"])
+
+    report = report_of(agency, undo_reads_a_modules_variable(agency, repaired=False), faults=[InjectedFault.KILL])
+
+    assert "FAILED lost context at book(item='flight')" in str(report)
+    assert len(NUMBERS["by key"]) == known + 2
+
+
+@pytest.mark.parametrize(("probe_by", "passed"), [("values", False), ("key", True)])
+def test_a_pending_call_with_a_probe_by_values_is_found_without_its_annotation(probe_by: Any, *, passed: bool) -> None:
+    agency = Agency()
+
+    def find(call: Call) -> int | None:
+        return agency.keys.get(call.key)
+
+    @compensable(undo=agency.cancel, undo_by="fenced_key", probe=find, probe_by=probe_by, refusals=())
+    def book(item: str, idempotency_key: str) -> Any:
+        """Book an item."""
+        agency.book(item, idempotency_key)
+        return Pending(reference=idempotency_key, deadline=timedelta(days=1), poll_after=SOON)
+
+    sagas = Countermand(book, name="agency")
+
+    def trip() -> None:
+        with sagas.transaction():
+            book("flight")
+
+    with nullcontext() if passed else pytest.raises(CheckFailed, match="has returned Pending"):
+        check(sagas, trip, state=agency.state, faults=[])
 
 
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
