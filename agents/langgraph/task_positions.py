@@ -30,6 +30,10 @@ class ChildTaskId(NamedTuple):
     number: int
 
 
+ChildCounts = dict[ChildKind, int]
+"""How many children of each kind a task has started."""
+
+
 class PositionSegment(NamedTuple):
     """A task within one graph.
 

@@ -124,6 +124,7 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
             injected=injected_by_caller(invocation),
             outer_call_id=task.outer_call_ids.get(invocation.run_id, ""),
+            ranks=task.ranks(),
         )
         self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # A new record has no description until ``_describe`` runs.
@@ -204,6 +205,8 @@ class StepCall:
             has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id
         )
 
+        if refusal and not self._replays_refusal:
+            record.siblings_started = self._task.siblings_started()
         # A message that a tool has returned to a model names that one call, and so can't be given to a repeat.
         if refusal and self._invocation.call_id is None and not self._replays_refusal:
             self._transaction.refused_attempts[record.identity] = self._code.last

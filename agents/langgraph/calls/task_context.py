@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallSlot
-from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.task_positions import ChildCounts, ChildKind, ChildTaskId, TaskPosition
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.saga_tool import ToolInvocation
@@ -38,6 +38,8 @@ class TaskContext:
         is_tool_node: Whether its node is known to be LangGraph's ``ToolNode``, and not the application's own code.
         node: The name of its node.
         initial_state: The fields with which it began, if LangGraph has built an object from the graph's state for it.
+        rank: That of its ``@task`` or subgraph among the outer task's children. See ``ChildTaskNumbering.rank_of``.
+        count_children: Counts the ``@task``s and subgraphs that it has started so far.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it or its children has paused the run. The task must then end with these
             interrupts, even if its code swallows them. The tuple is empty if a parallel task raises the request.
@@ -57,6 +59,8 @@ class TaskContext:
     is_tool_node: bool = False
     node: str = ""
     initial_state: Mapping[str, object] = field(default_factory=dict[str, object])
+    rank: ChildTaskId | None = None
+    count_children: Callable[[], ChildCounts] = dict[ChildKind, int]
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
     outer_call_ids: dict[UUID | None, str] = field(default_factory=dict[UUID | None, str])
@@ -79,6 +83,14 @@ class TaskContext:
         if self.outer is None:
             return [self]
         return [self, *self.outer.lineage()]
+
+    def ranks(self) -> tuple[ChildTaskId | None, ...]:
+        """The ``rank`` at each level of its position but the outermost."""
+        return () if self.outer is None else (*self.outer.ranks(), self.rank)
+
+    def siblings_started(self) -> tuple[ChildCounts, ...]:
+        """How many children have been started so far, at each level of its position but the outermost."""
+        return () if self.outer is None else (*self.outer.siblings_started(), self.outer.count_children())
 
     def composite_call_of(self, invocation: ToolInvocation) -> CompositeCall | None:
         """The composite call whose own code makes a call, if there is one."""

@@ -233,8 +233,13 @@ class CallTable:
             equal = self._calls_of(tool, fingerprint)
             record = min((each for each in equal if _may_take(each, site)), key=preference, default=None)
             if record is None:
-                return self._add(site, tool, args, fingerprint)
-            record.repeat(site.position, replays_refusal=self.is_final(record))
+                record = self._add(site, tool, args, fingerprint)
+            else:
+                record.repeat(site.position, replays_refusal=self.is_final(record))
+            for refused in self.refused_calls():
+                if refused.identity in record.preceding.refused:
+                    # It may have ended its ``@task``, but the code around that has got it, and has gone on.
+                    refused.claim(refused.position)
             return record
 
     def is_final(self, refused: CallRecord) -> bool:
@@ -246,7 +251,10 @@ class CallTable:
             return False
         later = self.records[self.records.index(refused) + 1 :]
         lost = (each for each in later if each.unclaimed and each.may_have_effect)
-        return refused.is_from_earlier_turn or any(not are_parallel(refused.branch, each.position) for each in lost)
+        return refused.is_from_earlier_turn or any(
+            refused.identity in each.preceding.refused or not are_parallel(refused.branch, each.position)
+            for each in lost
+        )
 
     def match_request(
         self, tool: str, get_args: Callable[[], JsonObject], call_id: str, made_for_it: Callable[[CallRecord], bool]
@@ -360,6 +368,10 @@ class CallTable:
         with_id = [record for record in self.records if call_id in record.call_ids]
         within = [record for record in with_id if is_within(record.position, parent, task.graph)]
         return [record for record in within if record.position[len(parent)].step == task.step]
+
+    def has_running_call(self, task: TaskPosition) -> bool:
+        """Whether a call within a task is waiting for its outcome."""
+        return any(record.running and is_below(record.position, task) for record in self.records)
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""

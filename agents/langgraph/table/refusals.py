@@ -12,6 +12,7 @@ Whatever is declared, a call may be tried again with the same arguments, or with
 And a reviewer's edit replaces its original.
 """
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -52,14 +53,16 @@ def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
         # One node runs the agent's whole loop, and has asked its model between the two calls.
         return True
 
+    # The calls of a model's message are parallel, as is whatever their tools call.
+    is_in_other_tool = refused.outer_call_id not in {"", site.outer_call_id}
+    is_in_message = is_in_other_tool or (site.by_model and not site.is_inner)
     apart = first_difference(site.position, refused.position)
     if apart is None:
-        # The calls of a model's message are parallel, as is whatever their tools call.
-        is_in_other_tool = refused.outer_call_id not in {"", site.outer_call_id}
-        is_in_message = is_in_other_tool or (site.by_model and not site.is_inner)
         # One task has made both, one after the other. In a block, which has no position, a model's calls may be those
         # of several messages.
         return not (is_in_message and site.position)
+    if _is_in_later_child(site, refused) and not is_in_message:
+        return True
 
     own, theirs = apart
     if own.graph != theirs.graph:
@@ -69,6 +72,15 @@ def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
         return own.step > theirs.step
     # Within one superstep, only an error handler comes after another task.
     return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)
+
+
+def _is_in_later_child(site: CallSite, refused: CallRecord) -> bool:
+    """Whether a call is within a ``@task`` or a subgraph that a task around a refusal has started after it."""
+    for depth, (rank, started) in enumerate(zip(site.ranks, refused.siblings_started, strict=False), start=1):
+        has_same_parent = site.position[:depth] == refused.position[:depth]
+        if has_same_parent and rank and rank.number >= started.get(rank.kind, math.inf):
+            return True
+    return False
 
 
 def unresolved_refusals(records: Sequence[CallRecord]) -> list[CallRecord]:

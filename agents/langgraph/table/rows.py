@@ -19,7 +19,7 @@ from langchain_core.messages import ToolMessage
 from pydantic import BaseModel, ConfigDict, Field
 
 from countermand.agents.langgraph.approvals import AnsweredApproval, ApprovalRequestRef, EditDecision, ReviewDecision
-from countermand.agents.langgraph.task_positions import TaskPosition, without_numbers
+from countermand.agents.langgraph.task_positions import ChildCounts, ChildTaskId, TaskPosition, without_numbers
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serialization import canonical
@@ -45,6 +45,7 @@ class CallSite:
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
         injected: The digests of the arguments that the calling code has injected.
         outer_call_id: The id of the model's call within whose tool it is made, if any.
+        ranks: See ``TaskContext.ranks``.
     """
 
     position: TaskPosition
@@ -53,6 +54,7 @@ class CallSite:
     only_call: bool = False
     injected: dict[str, str] = field(default_factory=dict[str, str])
     outer_call_id: str = ""
+    ranks: tuple[ChildTaskId | None, ...] = ()
 
 
 class RefusalForm(FrozenModel):
@@ -150,6 +152,7 @@ class CallRecord(BaseModel):
         refusal: Why the call was refused; empty if it was not.
         refusal_form: How its code has got that refusal.
         replays_refusal: Its latest repeat gets the refusal again, and makes no request.
+        siblings_started: ``TaskContext.siblings_started`` when it was refused. Any further child can react to that.
         read_by: The graphs whose models have read the refusal.
         has_invalid_id: The policy refused the call for an id that its user does not have.
         superseded: The call does not count at the run's end: it is a read or a composite call, ``once_per`` found it
@@ -190,6 +193,7 @@ class CallRecord(BaseModel):
     refusal: Text = ""
     refusal_form: RefusalForm = RefusalForm()
     replays_refusal: bool = Field(default=False, exclude=True)
+    siblings_started: tuple[ChildCounts, ...] = ()
     read_by: tuple[str, ...] = ()
     has_invalid_id: bool = False
     superseded: bool = False

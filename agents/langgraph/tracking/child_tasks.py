@@ -51,7 +51,7 @@ from langgraph.types import Interrupt
 from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.internals import ScratchpadCounters, is_breakpoint, running_runnable
 from countermand.agents.langgraph.table.call_table import Tasks
-from countermand.agents.langgraph.task_positions import ChildKind, ChildTaskId, child_of
+from countermand.agents.langgraph.task_positions import ChildCounts, ChildKind, ChildTaskId, child_of
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.model.errors import CountermandError
@@ -171,6 +171,8 @@ class ChildTaskNumbering:
         # The next number of each kind. It is empty until we have replaced LangGraph's counters.
         self._next: dict[ChildKind, int] = {}
         self._starts: dict[ChildTaskId, ChildTaskStart] = {}
+        # Those of ``rank_of`` that are not simply a child's number.
+        self._ranks: dict[ChildTaskId, int] = {}
         # The executions of the ``@task``s that have started.
         self._executions: dict[ChildTaskId, TaskContext] = {}
         # The children around which a runnable has failed.
@@ -183,6 +185,7 @@ class ChildTaskNumbering:
         """Record that the task starts, is resumed, or is retried."""
         with self._lock:
             self._attempt = _ParentTaskAttempt(task, self._attempt.number + 1)
+            task.count_children = self._count
             # Until ``number_with`` has found LangGraph's counters, there is nothing to reset.
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt(kind)
@@ -264,6 +267,15 @@ class ChildTaskNumbering:
             # This task has drawn no number here. Any value is inherited from a task around it.
             return 0
         return drawn.number
+
+    def _count(self) -> ChildCounts:
+        """Count the children that the running attempt has started."""
+        with self._lock:
+            return {kind: number % _SERIES_LENGTH for kind, number in self._next.items()}
+
+    def rank_of(self, child: ChildTaskId) -> ChildTaskId:
+        """A child's kind, and how many of that kind were started before it, and not together with it."""
+        return child._replace(number=self._ranks.get(child, child.number % _SERIES_LENGTH))
 
     def parent_stopped(self) -> None:
         """Record that the task has paused or returned. Without any callback, it has used only stored results."""
@@ -375,10 +387,17 @@ class ChildTaskNumbering:
             self._calls.share(self._within(lambda other: other not in attempt.live), attempt.task.position)
 
         if child.kind == "graph":
+            # Its number does not tell: the subgraphs of a ``batch()`` draw theirs whenever a thread is free.
+            previous = _last_subgraph.get()
+            rank = previous.number + 1 if previous and previous.among is self else 0
+            self._ranks[child] = rank % _SERIES_LENGTH
             _last_subgraph.set(_NumberedSubgraph(self, child.number))
             # In a resumed run, a subgraph may rightly run no node, because its result is stored.
             if attempt.is_retry and _series_of(child) == 0 and not self._may_be_resumed:
                 attempt.may_be_skipped.add(child)
+        elif self._calls.has_running_call(attempt.task.position):
+            # The last ``@task``s of a long list may be started when the first has already been refused.
+            self._ranks[child] = self.rank_of(child._replace(number=child.number - 1)).number
 
         # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))

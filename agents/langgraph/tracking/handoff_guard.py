@@ -176,7 +176,7 @@ class HandoffGuard:
         has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
         depth = len(graph.parent)
         for record in self._calls.calls_within(graph.parent, graph.name):
-            if not record.done or record.superseded:
+            if record.superseded or not (record.done or record.refusal):
                 continue
             is_unread = record.position[depth].step == graph.step and passed_on.isdisjoint(record.call_ids)
             is_senders_call = any(is_below(record.position, each.agent_node.position) for each in senders)

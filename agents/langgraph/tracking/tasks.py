@@ -463,6 +463,7 @@ class TaskTracker(GraphCallbackHandler):
         resumable_id = task_id if graph.resumable else None
         only_call = _only_call(inputs)
         is_tool_node = only_call is not None or self._transaction.graph_tools.is_tool_node(node)
+        child = position[-1].child
         task = TaskContext(
             position,
             resumable_id,
@@ -472,10 +473,11 @@ class TaskTracker(GraphCallbackHandler):
             is_tool_node=is_tool_node,
             node=node,
             initial_state=initial_fields(inputs) if reads_channels(metadata) else {},
+            rank=outer.children.rank_of(child) if outer and child else None,
         )
         self._tasks[task_id] = task
         if caller:
-            caller.children.task_started(cast("ChildTaskId", position[-1].child), task, ChildTaskStart(node, inputs))
+            caller.children.task_started(cast("ChildTaskId", child), task, ChildTaskStart(node, inputs))
         if earlier:
             children = earlier.children
         else:

@@ -56,6 +56,8 @@ class Option(StrEnum):
     """A call's argument differs for each message, round and ``Send``."""
     CHAINED = auto()
     """A call's argument has the last receipt that its code has got."""
+    TASK_PER_CARD = auto()
+    """A call of ``charge`` tries each card in a ``@task`` of its own."""
     RETRY = auto()
     """A ``RetryPolicy``; for an agent, LangChain's middleware that retries its model and its tools."""
     WITH_RETRY = auto()

@@ -286,11 +286,13 @@ def _with_correction(case: Case) -> Case:
 
 def _with_fallbacks(code: Part) -> Part:
     """Let code pay with a card that is declined at first, and then with another."""
-    has_card = [each.kind is Kind.CALL and each.tool == "book" and code.kind is not Kind.TURN for each in code.body]
-    body = (
-        replace(each, tool="charge") if is_card else each for each, is_card in zip(code.body, has_card, strict=True)
-    )
-    return replace(code, body=tuple(body))
+
+    def with_card(part: Part) -> Part:
+        if not (part.kind is Kind.CALL and part.tool == "book" and code.kind is not Kind.TURN):
+            return part
+        return replace(part, tool="charge", options=part.options | {*[Option.TASK_PER_CARD] * (part.id % 2)})
+
+    return replace(code, body=tuple(map(with_card, code.body)))
 
 
 def _pick[T](draw: Random, weights: Mapping[T, float]) -> T:

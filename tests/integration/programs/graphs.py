@@ -7,7 +7,7 @@ The code is written once, as coroutines. In a sync program they never suspend, s
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import takewhile
@@ -233,7 +233,7 @@ class Builder:
                 item = item_of(part, tag, last)
                 # The message, which is the tag's first character, stays visible: an edited message makes a new call.
                 visible = len(part.item) + 1 if Option.INJECTED in part.options else len(item)
-                call = partial(self._call, part.tool, item[:visible], item[visible:])
+                call = partial(self._call, part.tool, item[:visible], item[visible:], part.options)
                 last = await self._between_sites(part.id, call)
                 receipts.append(last)
             else:
@@ -249,15 +249,22 @@ class Builder:
         await self._process.reach(f"after {part_id}")
         return result
 
-    async def _call(self, tool: Tool, item: str, suffix: str = "") -> str:
+    async def _call(self, tool: Tool, item: str, suffix: str = "", options: Collection[Option] = ()) -> str:
         args = {"account": self._world.account, "item": item}
         if suffix:
             args["suffix"] = suffix
+        direct = partial(self._invoke, self._tools[tool])
+
+        async def in_task(given: object) -> str:
+            future = task(name="work")(self._function(direct))(given)
+            return await future if self._is_async else future.result()
+
+        invoke = in_task if Option.TASK_PER_CARD in options else direct
         with self._world.calling():
             try:
-                receipt = await self._invoke(self._tools[tool], args)
+                receipt = await invoke(args)
             except Declined:
-                receipt = await self._invoke(self._tools[tool], args | {"item": item + OTHER_CARD})
+                receipt = await invoke(args | {"item": item + OTHER_CARD})
         return QUEUED if tool == "notify" else receipt
 
     async def _try(self, part: Part, tag: str) -> list[str]:

@@ -48,6 +48,10 @@ def call(part_id: int, tool: Tool = "hold") -> Part:
     return Part(Kind.CALL, part_id, tool=tool, item=f"item{part_id}")
 
 
+def card_per_task(part_id: int) -> Part:
+    return replace(call(part_id, "charge"), options=frozenset({Option.TASK_PER_CARD}))
+
+
 def twice(part_id: int, stage: Part) -> Part:
     return Part(Kind.SEND, part_id, (stage,), frozenset({Option.IDENTICAL}), times=2)
 
@@ -154,6 +158,16 @@ COMMITTED = {
     ),
     "a fallback repeats two teams whose handoffs drop equal calls": Case(
         graph(1, node(2, fallback(3, Part(Kind.REPEAT, 4, (DROPPING_TEAM,), times=2))))
+    ),
+    "a handler tries each card in a task, and then pays with the first again": Case(
+        graph(1, node(2, Option.HANDLER, Part(Kind.REPEAT, 3, (card_per_task(4),), times=2), ask(5))),
+        faults=error("before 4", 2),
+    ),
+    "an e-mail waits for a task that tries each card in a task": Case(
+        graph(1, node(2, gather(3, task(4, card_per_task(5)), task(6, call(7, "mail")))))
+    ),
+    "a handoff drops the result of a tool that has fallen back on another card": Case(
+        agent(1, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(2, delegate(3, call(4, "charge"))))
     ),
     "a retry runs a task within a task": Case(
         graph(1, node(2, Option.RETRY, task(3, task(4, call(5))))), faults=error("after 3")

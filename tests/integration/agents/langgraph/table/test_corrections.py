@@ -2,7 +2,11 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A model that corrects its refused call keeps its work, and the report lists what was replaced."""
 
+import asyncio
 from contextlib import suppress
+from functools import partial
+from itertools import product
+from threading import Event
 from typing import Annotated, Any
 
 import pytest
@@ -97,6 +101,126 @@ def test_an_entrypoint_that_runs_the_agents_loop_takes_a_correction(
         sagas.wrap(agent).invoke(["go"])
 
     assert desk.booked == booked
+
+
+def booking_child(kind: str, desk: Desk, *, passes_refusal_on: bool = False, before: Any = bool) -> Any:
+    """A function that starts a ``@task`` or a subgraph, and returns a function that waits for it."""
+
+    def book(what: str) -> None:
+        before(what)
+        with suppress(*() if passes_refusal_on else [ToolException]):
+            desk.book(what)
+
+    if kind == "task":
+        return lambda what: task(book)(what).result
+    subgraph = chain(lambda state: book(state["messages"][0].text))
+    return lambda what: partial(subgraph.invoke, {"messages": [what]})
+
+
+@pytest.mark.parametrize(("first", "second"), [*product(["task", "subgraph"], repeat=2)])
+@pytest.mark.parametrize("passes_refusal_on", [False, True])
+@pytest.mark.parametrize("asks_between", [False, True])
+def test_a_later_child_corrects_a_refusal(
+    sagas: Countermand, first: str, second: str, *, passes_refusal_on: bool, asks_between: bool
+) -> None:
+    desk = Desk(alternatives=["what"])
+
+    def node(_state: object) -> None:
+        with suppress(ToolException):
+            booking_child(first, desk, passes_refusal_on=passes_refusal_on)("car")()
+        booking_child(second, desk)(interrupt("What else?") if asks_between else "van")()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    if asks_between:
+        graph.invoke(Command(resume="van"), THREAD)
+
+    assert desk.booked == ["van"]
+
+
+def test_a_parallel_task_corrects_no_refusal_although_it_calls_after_a_pause(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
+    scheduled = Event()
+    start = booking_child("task", desk, before=lambda what: interrupt("Sure?") if what == "van" else scheduled.wait())
+
+    def node(_state: object) -> None:
+        waits = [start("car"), start("van")]
+        scheduled.set()
+        for wait in waits:
+            wait()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
+    graph.invoke(GO, THREAD)
+    with pytest.raises(SagaRolledBack, match="no cars"):
+        graph.invoke(Command(resume="yes"), THREAD)
+
+    assert (desk.made, desk.booked) == (["van"], [])
+
+
+def test_the_last_task_of_a_long_list_does_not_correct_the_first(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
+    is_calling, may_answer = Event(), Event()
+
+    @compensable(undo=lambda _call: None)
+    def insure() -> None:
+        is_calling.set()
+        may_answer.wait()
+
+    start = booking_child("task", desk, before=lambda _what: is_calling.wait())
+
+    def node(_state: object) -> None:
+        first = start("car")
+        slow = task(lambda: insure.invoke({}))()
+        first()
+        last = start("van")
+        may_answer.set()
+        slow.result()
+        last()
+
+    with pytest.raises(SagaRolledBack, match="no cars"):
+        sagas.wrap(chain(node)).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["van"], [])
+
+
+def test_the_subgraphs_of_a_batch_do_not_correct_each_other_although_they_take_turns(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
+    subgraph = chain(lambda state: desk.book(state["messages"][0].text) and None)
+
+    def node(_state: object) -> None:
+        subgraph.batch([{"messages": ["car"]}, {"messages": ["van"]}], {"max_concurrency": 1}, return_exceptions=True)
+
+    with pytest.raises(SagaRolledBack, match="no cars"):
+        sagas.wrap(chain(node)).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["van"], [])
+
+
+@pytest.mark.parametrize(("is_later", "booked"), [(True, ["van"]), (False, [])])
+async def test_an_async_task_corrects_only_one_that_was_awaited_before(
+    sagas: Countermand, *, is_later: bool, booked: list[str]
+) -> None:
+    desk = Desk(alternatives=["what"])
+    refused = asyncio.Event()
+
+    @task
+    async def book(what: str) -> None:
+        if what == "van":
+            await refused.wait()
+        with suppress(ToolException):
+            await desk.book.ainvoke({"what": what})
+        refused.set()
+
+    async def node(_state: object) -> None:
+        first = book("car")
+        if is_later:
+            await first
+        await asyncio.gather(first, book("van"))
+
+    with suppress(SagaRolledBack):
+        await sagas.wrap(chain(node)).ainvoke(GO)
+
+    assert (desk.made, desk.booked) == (["van"], booked)
 
 
 def planner(desk: Desk) -> Any:
