@@ -7,13 +7,14 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import override
+from typing import NoReturn, override
 
 from temporalio import activity, workflow
 from temporalio.client import AsyncActivityHandle
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import (
     ActivityInboundInterceptor,
+    ContinueAsNewInput,
     ExecuteActivityInput,
     HandleSignalInput,
     HandleUpdateInput,
@@ -23,7 +24,7 @@ from temporalio.worker import (
     WorkflowOutboundInterceptor,
 )
 
-from countermand.saga.history.restore_markers import RESTORED, RestoreNotice
+from countermand.saga.history.restore_markers import RESTORED, STOPPED, RestoreNotice, is_restored
 from countermand.saga.model.workflow_helpers import workflow_logger
 
 _INTERVAL = 0.5
@@ -176,6 +177,14 @@ class RestoreListener(Interceptor):
 class _RestoreInbound(WorkflowInboundInterceptor):
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
-        super().init(outbound)
+        super().init(_RestoreOutbound(outbound))
         # A handler that is set any later would get a waiting signal only after the saga's first call.
         workflow.set_signal_handler(RESTORED, RestoreNotice())
+
+
+class _RestoreOutbound(WorkflowOutboundInterceptor):
+    @override
+    def continue_as_new(self, input: ContinueAsNewInput) -> NoReturn:
+        if is_restored():
+            input.headers = {**input.headers, RESTORED: workflow.payload_converter().to_payload(STOPPED)}
+        super().continue_as_new(input)

@@ -25,7 +25,7 @@ from countermand.saga.history.temporal_queries import initial_state
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep
-from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.reports import CompensationStatus, SagaReport
 from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.search import SagaQuery
@@ -174,6 +174,29 @@ async def test_a_saga_that_had_not_begun_in_the_backup_makes_no_call(env: DemoEn
         await other.signal("wake")
         assert await other.result() == ["wake"]
     await env.replay()
+
+
+@workflow.defn(sandboxed=False)
+class Postponed(PlannedSaga):
+    """Continues as new twice before its saga."""
+
+    @workflow.run
+    async def run(self, plan: Plan, runs_left: int = 2) -> SagaReport:
+        if runs_left:
+            workflow.continue_as_new(args=[plan, runs_left - 1])
+        return await super().run(plan)
+
+
+async def test_a_workflow_that_continues_as_new_before_its_saga_makes_no_call(env: DemoEnv) -> None:
+    plan = Plan(steps=ORDER_PLAN[:RESERVE], options=env.options)
+    order = await env.client.start_workflow(Postponed.run, args=[plan, 2], id=env.new_id(), task_queue=env.task_queue)
+
+    await hold_everything(env.client)
+
+    async with Worker(env.client, task_queue=env.task_queue, workflows=[Postponed]):
+        assert ((await order.result()).state, await env.world.operations()) == (SagaState.NEEDS_ATTENTION, [])
+        later = env.client.execute_workflow(Postponed.run, args=[plan, 2], id=env.new_id(), task_queue=env.task_queue)
+        assert (await later).state is SagaState.COMMITTED
 
 
 async def test_a_revocation_job_does_not_continue(env: DemoEnv) -> None:
