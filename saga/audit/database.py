@@ -249,12 +249,16 @@ class ReservationRow(LogTables):
 
 
 class NamespaceRow(LogTables):
-    """A Temporal namespace that keeps its shared rows here. Each declared restore gives it a new, random epoch."""
+    """A Temporal namespace that keeps its shared rows here. Each declared restore gives it a new, random epoch.
+
+    ``lost_until`` is set once a machine has noticed that the database lacks its write of that time, in microseconds.
+    """
 
     __tablename__ = "countermand_namespaces"
 
     name: Mapped[str] = mapped_column(Text, primary_key=True)
     epoch: Mapped[str] = mapped_column(String(32))
+    lost_until: Mapped[int | None] = mapped_column(BigInteger)
 
 
 class WriterRow(LogTables):
@@ -338,7 +342,7 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=6)
+LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=7)
 SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=5)
 
 SEALED_RECORDS = (

@@ -2,8 +2,8 @@
 
 These rows are in the audit log's database. Callers conclude from a missing row that a lock is free, which is wrong in a
 database that was set back to a backup. So each machine counts its writes twice: in the database, and in its state
-folder. Say its folder says 12, and the database says 9. It then writes nothing until ``admin restore`` has repaired the
-rows, and has given the namespace a new epoch.
+folder. Say its folder says 12, and the database says 9. It marks the namespace's row, and no machine writes anything
+until ``admin restore`` has repaired the rows, and has given the namespace a new epoch.
 """
 
 import asyncio
@@ -11,20 +11,22 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from functools import partial
 
-from sqlalchemy import Connection, Engine, delete, text
+from sqlalchemy import Connection, Engine, delete, text, update
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.audit.database import NamespaceRow
 from countermand.saga.audit.watermarks import NO_WATERMARKS, WatermarkStore, WriteCount
 from countermand.saga.model.errors import AuditLogRewound, NoDatabase
+from countermand.saga.records.timestamps import EPOCH, microseconds
 from countermand.saga.storage.database import reading, writing
 
 # As text, because SQLAlchemy has a separate upsert for each dialect.
 _LOCK_NAMESPACE = text(
     "INSERT INTO countermand_namespaces (name, epoch) VALUES (:name, :new_epoch) "
-    "ON CONFLICT (name) DO UPDATE SET epoch = countermand_namespaces.epoch RETURNING epoch"
+    "ON CONFLICT (name) DO UPDATE SET epoch = countermand_namespaces.epoch RETURNING epoch, lost_until"
 )
 _COUNT_WRITE = text(
     "INSERT INTO countermand_writers (id, writes) VALUES (:writer, 1) "
@@ -83,24 +85,27 @@ class SharedDatabase(Interceptor):
 
     def _write[T](self, change: Callable[[Connection], T], *, exclusive: bool = False) -> T:
         with writing(self.engine(), exclusive=exclusive) as connection:
-            self.watermarks.check(connection)
             epoch = self._lock_namespace(connection)
-            count = _count_write(self.watermarks.last_write_count(epoch), connection)
+            last = self.watermarks.last_write_count(epoch)
+            writes: int = connection.execute(_COUNT_WRITE, {"writer": last.writer}).scalar_one()
+            if writes <= last.writes:
+                # The other machines would grant the locks and the daily limits that this one has taken.
+                mark = update(NamespaceRow).filter_by(name=self.namespace).values(lost_until=microseconds(last.time))
+                connection.execute(mark)
+                connection.commit()
+                raise AuditLogRewound(last.time)
+            self.watermarks.check(connection)
             result = change(connection)
-        self.watermarks.keep_write_count(epoch, count)
+        self.watermarks.keep_write_count(epoch, WriteCount(writer=last.writer, writes=writes))
         return result
 
     def _lock_namespace(self, connection: Connection) -> str:
         """Lock the namespace's row, and return its epoch. On PostgreSQL, appends to the log don't wait for this."""
-        return connection.execute(_LOCK_NAMESPACE, {"name": self.namespace, "new_epoch": uuid.uuid4().hex}).scalar_one()
-
-
-def _count_write(last: WriteCount, connection: Connection) -> WriteCount:
-    """Count a write of this machine. Raises ``AuditLogRewound`` if the database lacks its last one."""
-    writes: int = connection.execute(_COUNT_WRITE, {"writer": last.writer}).scalar_one()
-    if writes <= last.writes:
-        raise AuditLogRewound(last.time)
-    return WriteCount(writer=last.writer, writes=writes)
+        values = {"name": self.namespace, "new_epoch": uuid.uuid4().hex}
+        epoch, lost_until = connection.execute(_LOCK_NAMESPACE, values).one()
+        if lost_until is not None:
+            raise AuditLogRewound(EPOCH + timedelta(microseconds=lost_until))
+        return epoch
 
 
 def database_of(client: Client) -> SharedDatabase:

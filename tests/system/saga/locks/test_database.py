@@ -213,7 +213,9 @@ async def test_a_caller_does_not_outwait_the_release_of_its_daily_limit(settings
     assert effects == ["ink", "pens"]
 
 
-async def test_a_backup_that_lacks_only_a_lock_is_noticed(settings: Settings, tmp_path: Path) -> None:
+async def test_a_backup_that_lacks_only_a_lock_stops_all_machines_once_one_notices(
+    settings: Settings, tmp_path: Path
+) -> None:
     async with application(settings, recovery_seconds=0.2) as shop:
         await shop.client()
         shutil.copytree(settings.state_folder, tmp_path / "other", ignore=shutil.ignore_patterns("*.db*", "*.writes"))
@@ -221,10 +223,12 @@ async def test_a_backup_that_lacks_only_a_lock_is_noticed(settings: Settings, tm
         await paused(shop, "seat:a")
         copy_database(tmp_path / "backup.db", settings.state_folder / "audit.db")
         database = str(settings.state_folder / "audit.db")
-        async with application(settings, "job", state_folder=tmp_path / "other", audit_database=database) as unaware:
+        other = {"state_folder": tmp_path / "other", "audit_database": database, "recovery_seconds": 0.2}
+        async with application(settings, "job", **other) as unaware:
             await paused(unaware, "seat:b")
 
-        assert "the database of the locks is not available" in await run(shop, "seat:a")
+            for machine in (shop, unaware):
+                assert "the database of the locks is not available" in await run(machine, "seat:a")
     assert effects == ["a", "b"]
 
 
