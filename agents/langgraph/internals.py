@@ -47,6 +47,9 @@ type AnyGraph = Pregel[Any, Any, Any, Any]
 STRUCTURED_RESPONSE = "structured_response"
 """The field of an agent's state with its answer in the ``response_format``."""
 
+PREVIOUS = "__previous__"
+"""The channel with what an ``@entrypoint`` has saved for its next run."""
+
 CACHE = "__pregel_cache"
 CHECKPOINTER = "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""

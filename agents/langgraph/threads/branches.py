@@ -28,6 +28,7 @@ from temporalio.client import Client
 
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.threads import conversation
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
 from countermand.agents.langgraph.threads.thread import (
     MERGED,
@@ -435,9 +436,9 @@ class ThreadUpdater:
         if self.turn_end:
             self.keeps_pause = await self._end_turn(self.turn_end, caller, is_rolled_back=undone is not None)
         if undone and self.keeps_pause:
-            await self.thread.show_notice(undone, finished.notice, caller)
+            await conversation.show_notice(self.thread, undone, finished.notice, caller)
         elif undone:
-            await self.thread.append_notice(undone, finished.notice, caller, run_id=self.run_id)
+            await conversation.append_notice(self.thread, undone, finished.notice, caller, run_id=self.run_id)
         if finished.failure and self.notices:
             await self._leave_notices(caller)
         # The markers miss a run that ends just after this one compares them (see ``saga_markers.py``).
@@ -523,13 +524,13 @@ class ThreadUpdater:
         ended = await remote.end(_OVERLAPPED)
         if ended is not None and ended.report.state is not SagaState.COMMITTED:
             notice, _ = await texts_of(self.transaction, ended.report, earlier=True)
-            await self.thread.append_notice(ended.report, notice, caller, run_id=self.run_id)
+            await conversation.append_notice(self.thread, ended.report, notice, caller, run_id=self.run_id)
 
     async def _merge(self, saga: SagaReport, branch: GraphThread, caller: WaitingCaller) -> None:
         """Append the messages of a committed saga's branch to the thread, so that its model knows of those effects."""
-        known: list[Any] = await self.thread.messages(caller)
+        known: list[Any] = await conversation.messages_of(self.thread, caller)
         known_ids = {getattr(message, "id", None) for message in known} - {None}
-        theirs: list[Any] = await branch.messages(caller)
+        theirs: list[Any] = await conversation.messages_of(branch, caller)
         # A state without the reducer ``add_messages`` may have messages without ids, which are compared by value.
         missing = [each for each in theirs if getattr(each, "id", None) not in known_ids and each not in known]
         if not missing:
@@ -548,7 +549,7 @@ class ThreadUpdater:
             notice, _ = await texts_of(self.transaction, saga, earlier=True)
             added = in_form_of(known, notice_messages(known, saga, notice)) if effects else []
         if added:
-            await self.thread.append(added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
+            await conversation.append(self.thread, added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
 
 
 def _needs_notice(report: SagaReport, finished: TransactionFinished) -> bool:

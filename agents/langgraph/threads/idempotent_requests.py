@@ -24,6 +24,7 @@ from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.internals import AnyGraph, configured, with_runtime
 from countermand.agents.langgraph.table.run_state import RunState
+from countermand.agents.langgraph.threads import conversation
 from countermand.agents.langgraph.threads.answer_keys import AnswerKeys
 from countermand.agents.langgraph.threads.branches import branches
 from countermand.agents.langgraph.threads.previous_saga import is_open, is_over
@@ -204,7 +205,7 @@ class RequestDeduplicator:
             # A command with only an update or a ``goto`` belongs to the last request while that is under way.
             return not await is_over(transaction, saga_ref)
         # New messages are a new request, unless they deny a call of the open saga by answering in its tool's place.
-        return await thread.is_answered_by(given, caller) and await is_open(transaction, saga_ref)
+        return await conversation.is_answered_by(thread, given, caller) and await is_open(transaction, saga_ref)
 
     async def _resume_once(self, keys: AnswerKeys, request: IdempotentRequest | None, caller: WaitingCaller) -> None:
         """Detect a duplicate resume value, which must neither resume the next interrupt nor fork the thread."""

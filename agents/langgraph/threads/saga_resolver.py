@@ -35,6 +35,7 @@ from countermand.agents.langgraph.internals import (
     without_stale_resume_values,
 )
 from countermand.agents.langgraph.table.run_state import RunState
+from countermand.agents.langgraph.threads import conversation
 from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
@@ -316,10 +317,12 @@ class SagaResolver:
             return False
         if not self._is_resuming:
             for report, notice in notices:
-                await self.thread.append_notice(report, notice, caller, run_id=None)
+                await conversation.append_notice(self.thread, report, notice, caller, run_id=None)
             return False
         # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
-        update = await self.thread.with_notices(notices, caller, begins_turn=self._tracker.completion.begins_turn)
+        update = await conversation.with_notices(
+            self.thread, notices, caller, begins_turn=self._tracker.completion.begins_turn
+        )
         if update:
             command = self.input if isinstance(self.input, Command) else Command()
             self.input = with_first_write(command, self.thread.graph, "messages", update)
@@ -362,10 +365,10 @@ class SagaResolver:
             return origin.saga_ref
 
         saga_ref = await self._end_last_saga(origin, caller)
-        if origin.was_overloaded and not await self.thread.is_answered_by(self.input, caller):
+        if origin.was_overloaded and not await conversation.is_answered_by(self.thread, self.input, caller):
             # The last run has failed with ``Overloaded``, and has left its model's calls without answers, since it
             # could have been resumed. Now it can't be, and providers reject a conversation with such calls.
-            await self.thread.close_calls(caller, run_id=origin.run_id)
+            await conversation.close_calls(self.thread, caller, run_id=origin.run_id)
         return saga_ref
 
     async def _joins_pending_call(self, saga_ref: CheckpointSagaRef, caller: WaitingCaller) -> bool:
@@ -382,7 +385,9 @@ class SagaResolver:
         """Whether the input answers an interrupted call of an open saga in its tool's place, which denies the call."""
         if not self._may_meet_saga:
             return False
-        return await self.thread.is_answered_by(self.input, caller) and await is_open(self._transaction, saga_ref)
+        return await conversation.is_answered_by(self.thread, self.input, caller) and await is_open(
+            self._transaction, saga_ref
+        )
 
     def _abandon_if_paused(self, run: str) -> None:
         """Count a paused run as failed, since new input drops its tasks. A later run has to repeat its effects."""
@@ -411,7 +416,7 @@ class SagaResolver:
             notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
             if self._is_resuming:
                 notices.append((report, notice))
-            elif await self.thread.append_notice(report, notice, caller, run_id=origin.run_id):
+            elif await conversation.append_notice(self.thread, report, notice, caller, run_id=origin.run_id):
                 logger.warning("saga %s: %s", report.id, details)
                 caller.send(report_event(report))
                 notices.append((report, notice))

@@ -18,25 +18,15 @@ A ``run_id`` is the id that a server, such as LangGraph's Agent Server, assigns 
 
 import uuid
 from collections.abc import Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Literal, Self, cast
 
-from langchain_core.messages import (
-    BaseMessage,
-    RemoveMessage,
-    ToolMessage,
-    convert_to_messages,
-)
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata, CheckpointTuple, PendingWrite
-from langgraph.constants import END
-from langgraph.graph.message import REMOVE_ALL_MESSAGES
-from langgraph.pregel import NodeBuilder, Pregel
+from langgraph.pregel import Pregel
 from langgraph.types import Interrupt, StateSnapshot
 from pydantic import ValidationError
 
@@ -44,7 +34,6 @@ from countermand.agents.langgraph.internals import (
     CHECKPOINTER,
     CLEAR_RESUME,
     NO_TASK,
-    STRUCTURED_RESPONSE,
     AnyGraph,
     awaited_nodes,
     errors_after,
@@ -57,17 +46,8 @@ from countermand.agents.langgraph.internals import (
     writes_of,
     written_to,
 )
-from countermand.agents.langgraph.transaction.message_forms import (
-    in_form_of,
-    is_from_model,
-    is_from_user,
-    last_turn,
-    unanswered_calls,
-)
-from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, Overloaded
-from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import FrozenModel, JsonObject, Principal
 from countermand.saga.policy.limits import SessionPolicyState
 
@@ -89,7 +69,6 @@ MERGED = "countermand_merged"
 _REVISION = "countermand_revision"
 """The channel of a ``_SagaRefRevision``. LangGraph ignores such a write, since it belongs to none of its tasks."""
 
-_NOT_MADE = "The run has stopped here, because the system was overloaded. This call has no result."
 
 REMEMBERED = 50
 """How many committed sagas a thread remembers, to learn that they were revoked."""
@@ -239,10 +218,6 @@ class StartingCheckpoint:
         return replace(self, saga_ref=self.saga_ref.model_copy(update=changes))
 
 
-def _nothing(_update: object) -> None:
-    """Write None to a channel."""
-
-
 def _is_application_setting(name: str) -> bool:
     """Whether an entry of a config is the application's, and not one of LangChain, LangGraph or Countermand."""
     is_reserved = name in RunnableConfig.__annotations__ or name in {"checkpoint_id", "checkpoint_ns", "checkpoint_map"}
@@ -380,9 +355,7 @@ class GraphThread:
         """Replace the saga ref of the checkpoint that ``origin`` has read, and add to its ``earlier_calls``."""
         changed = {name: value for name, value in calls.items() if origin.earlier_calls.get(name) != value}
         revision = _SagaRefRevision(number=origin.revisions + 1, saga_ref=saga_ref, calls=changed)
-        await self._put_writes(
-            [(_REVISION, revision.model_dump_json(exclude_defaults=True))], str(uuid.uuid4()), caller
-        )
+        await self.put_writes([(_REVISION, revision.model_dump_json(exclude_defaults=True))], str(uuid.uuid4()), caller)
 
     async def read(self, at: RunnableConfig, caller: WaitingCaller) -> CheckpointTuple | None:
         """Read a checkpoint."""
@@ -440,24 +413,14 @@ class GraphThread:
 
     async def clear_resume_value(self, caller: WaitingCaller) -> None:
         """Remove the resume value without an interrupt id from the checkpoint that the run starts from."""
-        await self._put_writes(CLEAR_RESUME, NO_TASK, caller)
+        await self.put_writes(CLEAR_RESUME, NO_TASK, caller)
 
     async def set_interrupts(self, task_id: str, interrupts: tuple[Interrupt, ...], caller: WaitingCaller) -> None:
         """Replace the interrupts of a task in the checkpoint that the run starts from."""
-        await self._put_writes(interrupt_writes(interrupts), task_id, caller)
+        await self.put_writes(interrupt_writes(interrupts), task_id, caller)
 
-    async def show_notice(self, report: SagaReport, notice: str, caller: WaitingCaller) -> None:
-        """Show a notice in the state of a paused thread, as a pending write. An update would drop the interrupt.
-
-        If that is not possible, the notice comes with the input of the next run.
-        """
-        # Without a reducer, a second write by that input would fail the run.
-        if isinstance(self.graph.channels.get("messages"), LastValue):
-            return
-        if update := await self.with_notices([(report, notice)], caller, ends_turn=True):
-            await self._put_writes([("messages", update)], NO_TASK, caller)
-
-    async def _put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
+    async def put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
+        """Add pending writes to the checkpoint that the run starts from."""
         self.loaded = None
         start = self.at(checkpoint_id=self.start)
         await caller.call(self.saver.put_writes, self.saver.aput_writes, start, writes, task_id)
@@ -466,121 +429,3 @@ class GraphThread:
         """Read the thread's state at its checkpoint."""
         self.loaded = None
         return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
-
-    async def append_notice(self, report: SagaReport, notice: str, caller: WaitingCaller, *, run_id: object) -> bool:
-        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already.
-
-        ``run_id`` is explained in ``append``. If it is None, the saga's id takes its place, which no run has.
-        """
-        if "messages" not in self.graph.channels:
-            return True
-        messages = await self.messages(caller)
-        added = in_form_of(messages, notice_messages(messages, report, notice))
-        if added:
-            await self.append(added, caller, {"run_id": run_id or report.id}, clears=[STRUCTURED_RESPONSE])
-        return bool(added)
-
-    async def close_calls(self, caller: WaitingCaller, *, run_id: object) -> None:
-        """Answer the model's last calls as not made: providers reject a conversation in which a call has no answer."""
-        if "messages" not in self.graph.channels:
-            return
-        messages = await self.messages(caller)
-        calls = unanswered_calls(messages)
-        answers = [
-            ToolMessage(_NOT_MADE, tool_call_id=call_id, name=name, status="error") for call_id, name in calls.items()
-        ]
-        if answers:
-            await self.append(in_form_of(messages, answers), caller, {"run_id": run_id or uuid.uuid4().hex})
-
-    async def messages(self, caller: WaitingCaller) -> list[Any]:
-        """Read the ``messages`` of the thread's state."""
-        state = await self.state(caller)
-        return list(state.values.get("messages", ()))
-
-    async def is_answered_by(self, given: object, caller: WaitingCaller) -> bool:
-        """Whether an input answers an interrupted call in its tool's place, which is a way to deny the call."""
-        messages: Any = cast("dict[str, object]", given).get("messages") if isinstance(given, dict) else None
-        try:
-            first, *_ = convert_to_messages(messages if isinstance(messages, list) else [messages])
-        except ValueError, NotImplementedError:
-            # The input has no messages.
-            return False
-        if not isinstance(first, ToolMessage):
-            return False
-        return first.tool_call_id in unanswered_calls(await self.messages(caller))
-
-    async def append(
-        self, added: Sequence[object], caller: WaitingCaller, metadata: dict[str, object], *, clears: Sequence[str] = ()
-    ) -> None:
-        """Append to the state's ``messages``, and drop the tasks that would run next.
-
-        Args:
-            added: The messages.
-            caller: Uses the checkpointer.
-            metadata: Has the server's ``run_id`` of the run that the messages are about. The server deletes a run's
-                checkpoints by it, and LangGraph drops the input of a run whose id is on the last checkpoint.
-            clears: The fields that the messages make untrue. Those that the state has become None.
-        """
-        # Without a reducer, an update replaces the whole list.
-        has_reducer = not isinstance(self.graph.channels["messages"], LastValue)
-        kept = [] if has_reducer else await self.messages(caller)
-        # An update as one of the graph's own nodes would run that node's conditional edges.
-        graph = copy(self.graph)
-        cleared: dict[str, Any] = {name: _nothing for name in clears if name in graph.channels}
-        writer = NodeBuilder().subscribe_only("messages").write_to("messages", **cleared).build()
-        graph.nodes = {**graph.nodes, WRITER: writer}
-
-        async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
-            settings = self.settings | at.get("configurable", {}) | metadata
-            config: RunnableConfig = {"configurable": settings, "metadata": {**metadata, WRITER: True}}
-            return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)
-
-        # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
-        at = await update(self.config, None, END)
-        at = await update(at, [*kept, *added], WRITER)
-        at = await update(at, None, END)
-        if self.checkpoint_id:
-            # A run from the checkpoint that was named would fork before these messages.
-            self.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
-
-    async def with_notices(
-        self,
-        notices: Sequence[tuple[SagaReport, str]],
-        caller: WaitingCaller,
-        *,
-        begins_turn: bool = False,
-        ends_turn: bool = False,
-    ) -> Sequence[object]:
-        """Return an update of ``messages`` that inserts notices before the current turn, or after one that ends."""
-        channel = cast("Any", self.graph.channels.get("messages"))
-        if channel is None:
-            return []
-        messages = await self.messages(caller)
-        known_ids = {getattr(message, "id", None) for message in messages}
-        missing: list[BaseMessage] = []
-        for report, notice in notices:
-            missing += [message for message in notice_messages([], report, notice) if message.id not in known_ids]
-        added = in_form_of(messages, missing)
-        if not added:
-            return []
-
-        # Providers reject a message between a call and its answer.
-        may_append = not unanswered_calls(messages)
-        # After a breakpoint, an update has added the user's next message already.
-        awaits_message = begins_turn and not any(map(is_from_user, messages[-1:]))
-        if not (ends_turn or awaits_message):
-            turn = last_turn(messages)
-        elif may_append:
-            turn = len(messages)
-        else:
-            # The turn ends with the call of a tool that asks the user. The notice must follow the undone calls.
-            turn = max(index for index, message in enumerate(messages) if is_from_model(message))
-        wanted = [*messages[:turn], *added, *messages[turn:]]
-        # Only the state's own reducer knows how its messages are replaced, so all ways are tried on a copy.
-        for update in (added, [RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):
-            trial = channel.from_checkpoint(copy(messages))
-            with suppress(ValueError, TypeError):
-                if trial.update([update]) and trial.get() == wanted:
-                    return update
-        # The reducer only appends.
-        return added if may_append else []

@@ -356,7 +356,8 @@ class Builder:
         async def code(state: State) -> Output:
             receipts = await self._run(program.body, last_said(state["messages"]))
             await self._commit_if_last(state)
-            return {"messages": [AIMessage("Done.")], "receipts": receipts}
+            # It is also saved as ``previous``, which gets the notice of a rollback.
+            return {"messages": [HumanMessage("Go."), AIMessage("Done.")], "receipts": receipts}
 
         return self._function(code)
 
