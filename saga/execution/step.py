@@ -32,7 +32,7 @@ from countermand.saga.execution.step_state import (
     UndoState,
 )
 from countermand.saga.execution.timers import PollSchedule
-from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.ledger.steps import RecordedStep, merged_keys
 from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
@@ -68,6 +68,7 @@ class SagaStep:
     Attributes:
         payload_ref: The digests of the arguments and result, if these were too large to pass between workflows.
         polling: Set while the call or its undo is pending at the provider.
+        inner_keys: The keys with which its undos have called declared tools.
     """
 
     tool: ToolSpec
@@ -83,6 +84,7 @@ class SagaStep:
     forward: ForwardCallState = field(default_factory=ForwardCallState)
     undo: UndoState = field(default_factory=UndoState)
     polling: PollSchedule | None = None
+    inner_keys: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, recorded: RecordedStep, tools: Toolset) -> Self:
@@ -127,6 +129,7 @@ class SagaStep:
                 is_given_up=recorded.is_given_up,
             ),
             polling=undo_wait,
+            inner_keys=recorded.inner_keys,
         )
 
     def recorded(self) -> RecordedStep:
@@ -159,6 +162,7 @@ class SagaStep:
             partly_done=self.forward.partly_done,
             is_late=self.forward.is_late,
             pending=self.polling.pending if self.polling else None,
+            inner_keys=self.inner_keys,
         )
 
     @property
@@ -440,6 +444,10 @@ class SagaStep:
     def count_undone_part(self) -> None:
         """Record that the next attempt follows the undo of a part, so that its tool gets new keys."""
         self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
+
+    def record_inner_calls(self, keys: tuple[str, ...]) -> None:
+        """Record the keys with which an undo has called declared tools."""
+        self.inner_keys = merged_keys(self.inner_keys, keys)
 
     def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""

@@ -207,6 +207,7 @@ async def _find_result(step: SagaStep) -> None:
 
 def _record_response(step: SagaStep, undone: UndoOutput) -> None:
     """Record that an undo has returned: it is finished, or pending at its provider."""
+    step.record_inner_calls(undone.inner_keys)
     if undone.pending is not None:
         step.wait_for(undone.pending, undo=True)
         step.undo.schedule()

@@ -68,11 +68,13 @@ from countermand.saga.model.serialization import (
     well_formed,
 )
 from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import (
     JsonObject,
     StepContext,
     UndoResult,
 )
+from countermand.saga.pipeline.inner_calls import inner_keys
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
 from countermand.saga.records.claimants import is_superseded
 
@@ -91,10 +93,13 @@ def undo_activity(tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPi
             # The last recheck ends the watch, so it waits while this worker knows of an attempt that may land.
             if step.is_last_recheck and pipeline.attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
+            keys: set[str] = set()
             try:
-                return await _undo_step(step, tool, compensate, pipeline)
+                with bound(inner_keys, keys):
+                    output = await _undo_step(step, tool, compensate, pipeline)
             except StillPending as accepted:
-                return UndoOutput(effective=False, pending=accepted.pending)
+                output = UndoOutput(effective=False, pending=accepted.pending)
+            return output.model_copy(update={"inner_keys": tuple(sorted(keys))})
 
     return undo
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from countermand.saga.ledger.steps import RecordedStep, StepName
+from countermand.saga.ledger.steps import RecordedStep, StepName, merged_keys
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.types import CallOutcome
 
@@ -45,6 +45,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
         undo_lands_until=max(filter(None, (known.undo_lands_until, other.undo_lands_until)), default=None),
+        inner_keys=merged_keys(known.inner_keys, other.inner_keys),
         pending=pending,
     )
 

@@ -23,7 +23,7 @@ from countermand.saga.ledger.events import (
     UndoSent,
     UndoUnanswered,
 )
-from countermand.saga.ledger.steps import RecordedStep, StepName
+from countermand.saga.ledger.steps import RecordedStep, StepName, merged_keys
 from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoInput, UndoOutput
 from countermand.saga.model.pending import Pending, ValidatedCompletion
 from countermand.saga.model.reports import CauseKind, CompensationStatus
@@ -70,6 +70,7 @@ def _call_sent(earlier: RecordedStep | None, sent: CallSent) -> RecordedStep:
         follows_lost_attempt=earlier is not None and earlier.lost_attempt,
         started=earlier.started if earlier else sent.at,
         undo_lands_until=earlier and earlier.undo_lands_until,
+        inner_keys=earlier.inner_keys if earlier else (),
     )
 
 
@@ -239,6 +240,7 @@ def _undo_ended(step: RecordedStep, ended: UndoEnded) -> RecordedStep:
 
 
 def _with_undo_response(step: RecordedStep, undone: UndoOutput, ended: UndoEnded) -> RecordedStep:
+    step = step.changed(inner_keys=merged_keys(step.inner_keys, undone.inner_keys))
     if undone.pending is not None:
         return step.changed(pending=undone.pending.of_step(step.tool, ended.given.call, ended.at, step.pending))
     # A recheck that finds nothing must not hide that an earlier undo has removed an effect.

@@ -71,6 +71,9 @@ class RecordedStep(FrozenModel):
     undo_lands_until: datetime | None = Field(
         default=None, exclude_if=lambda until: until is None, description="Until when an unanswered undo may land."
     )
+    inner_keys: tuple[str, ...] = Field(
+        default=(), exclude_if=not_, description="The keys with which its undos have called declared tools."
+    )
     evidence: UndoEvidence = "returned"
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     is_settled: bool = Field(default=False, exclude_if=not_, description="Its saga has ended with it as it is.")
@@ -159,6 +162,11 @@ class RecordedStep(FrozenModel):
             vouched_by=self.vouched_by,
             resends=self.call.resends,
         )
+
+
+def merged_keys(known: Iterable[str], more: Iterable[str]) -> tuple[str, ...]:
+    """The keys of both, in a fixed order, which a replay needs."""
+    return tuple(sorted({*known, *more}))
 
 
 def amounts_by_step(steps: Iterable[RecordedStep]) -> dict[int, dict[str, Money]]:

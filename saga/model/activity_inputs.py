@@ -194,11 +194,17 @@ class UndoInput(FrozenModel):
 
 
 class UndoOutput(UndoResult):
-    """The result of a compensation. ``was_partial``: it has found only a part of the call's effect."""
+    """The result of a compensation.
+
+    Attributes:
+        was_partial: It has found only a part of the call's effect.
+        inner_keys: The keys with which it has called declared tools.
+    """
 
     pending: _Unfinished = None
     evidence: UndoEvidence = "returned"
     was_partial: bool = Field(default=False, exclude_if=not_)
+    inner_keys: tuple[str, ...] = Field(default=(), exclude_if=not_)
 
 
 class ProbeOutput(FrozenModel):

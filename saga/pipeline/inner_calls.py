@@ -30,6 +30,10 @@ class InvalidInnerCall(ToolRefused):
     """A tool's code has called a declared tool with invalid arguments."""
 
 
+inner_keys: ContextVar[set[str] | None] = ContextVar("inner_keys", default=None)
+"""Collects the keys of the calls that the running undo makes. Unlike a step's key, they don't lead to their saga."""
+
+
 @dataclass
 class OuterAttempt:
     """An attempt whose code may call declared tools. This class is for an undo.
@@ -44,6 +48,7 @@ class OuterAttempt:
     scope: object = field(default=None, init=False)
     has_ended: bool = field(default=False, init=False)
     _made: Counter[str] = field(default_factory=Counter[str], init=False)
+    _keys: set[str] | None = field(default_factory=inner_keys.get, init=False)
 
     def run_in(self, scope: object) -> None:
         """Record that the code runs in its caller's block or graph run."""
@@ -53,8 +58,10 @@ class OuterAttempt:
         """The context of an undo's next call with this tool and these arguments. A retry gets the same key."""
         self._made[identity] += 1
         name = f"{self.call.key} {self.call.undone_parts} {identity} {self._made[identity]}"
-        key = uuid.uuid5(uuid.NAMESPACE_OID, name)
-        return self.call.model_copy(update={"key": str(key), "undone_parts": 0})
+        key = str(uuid.uuid5(uuid.NAMESPACE_OID, name))
+        if self._keys is not None:
+            self._keys.add(key)
+        return self.call.model_copy(update={"key": key, "undone_parts": 0})
 
 
 outer_attempt: ContextVar[OuterAttempt | None] = ContextVar("outer_attempt", default=None)

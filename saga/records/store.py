@@ -12,9 +12,10 @@ reused, and each execution has its own record.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import batched
 from typing import NamedTuple, TypeVarTuple, override
 
 from cachetools import LRUCache
@@ -25,7 +26,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 
 from countermand.saga.audit.chain import AuditReceipt
-from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow
+from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, SearchTermRow
 from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries, digest
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
@@ -375,6 +376,15 @@ class SagaRecordStore(ClosedSagaStore):
             found |= {saga_id: by_term[matched] for saga_id, matched in rows}
         return found
 
+    async def inner_keys_among(self, keys: Iterable[str]) -> set[str]:
+        """Return those keys with which the undo of a recorded saga has called a declared tool."""
+        found: set[str] = set()
+        for part in batched(keys, _TERMS_PER_QUERY, strict=False):
+            by_term = {term("inner key", key): key for key in part}
+            rows = await self._rows(select(SearchTermRow.term).where(SearchTermRow.term.in_(by_term)))
+            found |= {by_term[row.term] for row in rows}
+        return found
+
     async def counts(self, scope: Scope) -> list[SagaCount]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
         rows = await self._rows(statements.counted(scope))
@@ -538,9 +548,10 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     )
     owner = saga.principal.stored
     location_columns = (owner.tenant, owner.user, saga.id, saga.first_call.execution)
+    of_undos = {term("inner key", key) for step in saga.steps for key in step.inner_keys}
     return SagaRecordWrite(
         saga,
-        contents.terms | _effect_terms_of(saga),
+        contents.terms | _effect_terms_of(saga) | of_undos,
         line=await seal(client, item, location_of(_LIST_ITEM, *location_columns)),
         body=await seal(client, saga, location_of(_BODY, *location_columns)),
         claims=claims.claims_of(saga, envelope_of(client)),

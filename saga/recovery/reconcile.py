@@ -31,12 +31,15 @@ from countermand.saga.model.tool_options import EffectStatus, ListedEffect
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, SagaOptions, StepContext
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.saga.recovery.send import DEFAULT_OPTIONS, reopen
 from countermand.saga.recovery.terminated_saga import recover_located
 
-_OF_NO_STEP = "its key is not that of a step: another system has made it, or the undo of another call, which needs it"
+_OF_NO_STEP = (
+    "its key is not that of a step: another system has made it, or an undo that has not ended, or that 0.6 ran"
+)
 
 
 class DiscrepancyKind(StrEnum):
@@ -127,7 +130,12 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
     foreign = {name: ledger for name, ledger in ledgers.items() if _is_foreign(ledger, tools, own_queues)}
     left_out = expired | foreign.keys()
     sagas = {name: _renamed(ledger, new_names) for name, ledger in ledgers.items() if name not in foreign}
-    effects = {(tool, key): found for (tool, key), found in listed.items() if saga_by_key.get(key) not in left_out}
+    of_undos = await _keys_of_undos(client, {key for _, key in listed} - saga_by_key.keys(), ledgers.values())
+    effects = {
+        (tool, key): found
+        for (tool, key), found in listed.items()
+        if saga_by_key.get(key) not in left_out and key not in of_undos
+    }
 
     used = _names_of_used_tools([ledger.saga for ledger in sagas.values()], tools)
     unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
@@ -161,6 +169,12 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
         foreign=tuple(sorted({ledger.segments.task_queue for ledger in foreign.values()})),
         findings=tuple(findings),
     )
+
+
+async def _keys_of_undos(client: Client, keys: Collection[str], ledgers: Iterable[Ledger]) -> set[str]:
+    """The keys with which undos have called declared tools. Such an effect, like a credit, is meant to stay."""
+    in_ledgers = {key for ledger in ledgers for step in ledger.saga.steps for key in step.inner_keys}
+    return in_ledgers | await records_of(client).inner_keys_among(keys)
 
 
 def _new_names(tools: Iterable[ToolSpec]) -> dict[str, str]:

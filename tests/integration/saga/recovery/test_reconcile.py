@@ -183,7 +183,7 @@ async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_an_unknown_
     found = await reconcile(client)
     repairs = await repair(client, found, task_queue=isolated_env.task_queue)
 
-    assert {each.key for each in found.findings if "or the undo of another call" in each.detail} == foreign
+    assert {each.key for each in found.findings if "another system has made it" in each.detail} == foreign
     assert (set(repairs.by_hand), repairs.held) == (foreign, (f"unknown-{saga_digest('lost')}:{EXECUTION}",))
     await decide(client, repairs.held[0], ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
     assert {effect.key for effect in await isolated_env.world.active_effects()} == foreign
