@@ -46,7 +46,7 @@ UNNAMED_OBJECT = for_developer(
     "its object has no name", 'declare locks=, as in "seat:{args.seat}", and supply all its values'
 )
 
-NO_SUCH_OBJECT = "its object does not exist"
+NO_SUCH_OBJECT = "nothing was found for its arguments, which may be wrong or malformed"
 """Why an update is refused if its ``read`` finds nothing."""
 
 
