@@ -31,6 +31,7 @@ from countermand.cli.terminal.console import (
     stderr,
     stdout,
 )
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Principal
 from countermand.testing.fault_check import run_check
 from countermand.testing.fault_injection import InjectedFault
@@ -142,7 +143,12 @@ def _graph_and_context(
     own = (loaded.config or {}).get("configurable", {})
     loaded = loaded.with_config(configurable={key: values[key] for key in values if key in given or key not in own})
     # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
-    return prepare_graph(loaded, sagas, served=is_chat), context
+    wrapped = prepare_graph(loaded, sagas, served=False)
+    try:
+        return prepare_graph(wrapped, sagas, served=is_chat), context
+    except CountermandError as error:
+        problem = f"{chosen} can't take the chat messages of -m: pass the graph's own input with --input JSON"
+        raise CommandError(problem, USAGE) from error
 
 
 def _parsed(given: str) -> object:

@@ -168,7 +168,13 @@ class _ToolReview:
     def _after_refusal(self, open_questions: set[Question]) -> str:
         if open_questions & {Question.FAILURE_COUNTS_AS_SUCCESS, Question.CATCH_ALL_COUNTS_AS_REFUSAL}:
             return "misjudged"
-        return "in doubt" if Question.REFUSALS in open_questions else "recognized"
+        outcomes = self._tool.outcomes
+        # An error that may follow the write is rightly in doubt.
+        verdicts = [self._verdict(each) for each in outcomes.failures if not each.may_follow_write]
+        if Question.REFUSALS in open_questions or "unknown" in verdicts:
+            return "in doubt"
+        has_seen_refusal = "refused" in verdicts or outcomes.errors
+        return "recognized" if has_seen_refusal and not outcomes.has_unseen_result else "not seen"
 
     def _after_lost_response(self) -> str:
         if self._spec.probe:
@@ -200,9 +206,12 @@ class _ToolReview:
         failures = tool.outcomes.failures
         passing = [each for each in failures if self._verdict(each) == "success"]
         # With ``success=``, its author has said which results count.
-        if passing and not self._options.get("success"):
-            options = lines.judging_options(tool)
-            yield self._ask(Question.FAILURE_COUNTS_AS_SUCCESS, *options, evidence=_quoted(passing))
+        if not self._options.get("success"):
+            if passing:
+                options = lines.judging_options(tool)
+                yield self._ask(Question.FAILURE_COUNTS_AS_SUCCESS, *options, evidence=_quoted(passing))
+            elif lines.may_return_unseen_text(tool):
+                yield self._ask(Question.UNSEEN_RESULT, lines.success_option(tool))
         if hiding := [each for each in failures if each.is_catch_all and self._verdict(each) == "refused"]:
             yield self._ask(Question.CATCH_ALL_COUNTS_AS_REFUSAL, evidence=_quoted(hiding))
 

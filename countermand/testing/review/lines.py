@@ -96,20 +96,22 @@ def judging_options(tool: ReviewedTool) -> list[str]:
     options: list[str] = []
     if tests and all(tests):
         options.append(f"success=lambda call: {' or '.join(dict.fromkeys(tests))}")
-    elif _may_hide_failure(tool, refusals):
-        options.append(f"success=lambda call: {_identifier(tool.name)}_succeeded(call.result)")
+    elif may_return_unseen_text(tool) or len(refusal_tests(tool, outcomes.failures)) < len(outcomes.failures):
+        # ``refusals`` alone could let a failure pass for a success.
+        options.append(success_option(tool))
     return [*options, listed("refusals", refusals)]
 
 
-def _may_hide_failure(tool: ReviewedTool, refusals: Sequence[str]) -> bool:
-    """Whether ``refusals`` alone could let a failure pass for a success."""
-    outcomes = tool.outcomes
-    has_unmatched_failure = len(refusal_tests(tool, outcomes.failures)) < len(outcomes.failures)
-    if has_unmatched_failure or not tool.place:
+def may_return_unseen_text(tool: ReviewedTool) -> bool:
+    """Whether a tool may return a text that its source does not show, such as another tool's error."""
+    if not tool.place:
         return True
-    may_be_text = hints_of(tool.code.functions[0]).get("return", str) is str
-    is_unread = any(each.sample == UNKNOWN for each in outcomes.successes)
-    return may_be_text and is_unread and not refusals
+    return tool.outcomes.has_unseen_result and hints_of(tool.code.functions[0]).get("return", str) is str
+
+
+def success_option(tool: ReviewedTool) -> str:
+    """A function that says whether a result is a success."""
+    return f"success=lambda call: {_identifier(tool.name)}_succeeded(call.result)"
 
 
 def listed(option: str, members: Sequence[str]) -> str:

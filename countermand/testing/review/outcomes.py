@@ -73,6 +73,11 @@ class Outcomes:
     failures: Sequence[Returned]
     errors: Sequence[type[Exception]]
 
+    @property
+    def has_unseen_result(self) -> bool:
+        """Whether the source shows nothing of a result, which may therefore be a failure."""
+        return any(each.sample == UNKNOWN for each in self.successes)
+
 
 def outcomes_of(code: UserCode) -> Outcomes:
     """Read the outcomes of a tool, whose own function is the first of ``code``."""

@@ -67,6 +67,10 @@ class Question(Enum):
         "decorator:"
     )
 
+    UNSEEN_RESULT = _optional(
+        "Can the tool return a failure as text? It passes on a result that its own code does not show. Without "
+        "success=, such a text counts as a success, so half an order would commit. Add to the decorator:"
+    )
     MEMORY = _optional(
         "Do these variables only stand in for a real service? The tool fills them, and its undo reads them, but they "
         "are empty after a crash. If they are not stand-ins, return what the undo needs, and read it from call.result."

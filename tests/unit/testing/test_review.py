@@ -127,7 +127,9 @@ def test_the_printed_lines_close_their_gap(reviewed: Reviewer, name: str, target
 
 
 def test_a_finished_declaration_passes_and_says_what_it_promises(reviewed: Reviewer) -> None:
-    report = reviewed(program(declaration='alternatives=[], probe=lambda call: None, once_per="{args.at}",'))
+    declaration = 'refusals=[SoldOut], alternatives=[], probe=lambda call: None, once_per="{args.at}",'
+
+    report = reviewed(program('save(at)\nreturn "Booked."', declaration))
 
     assert report.passed
     assert [*report.tools[0].model_dump().values()][2:] == [
@@ -137,6 +139,36 @@ def test_a_finished_declaration_passes_and_says_what_it_promises(reviewed: Revie
         "once",
         "undone blindly",
     ]
+
+
+PASSES_ON = "save(at)\nreturn remembered['other tool'].invoke(at)"
+
+
+def test_a_text_that_the_source_does_not_show_needs_success_even_if_errors_are_listed(reviewed: Reviewer) -> None:
+    source = program(PASSES_ON, "refusals=[SoldOut],")
+    undeclared = "@tool\n" + source[source.index("def book_supper") :]
+
+    (first,) = asked(reviewed(undeclared), "undeclared")
+    (second,) = asked(reviewed(source), "unseen_result")
+
+    success = "success=lambda call: book_supper_succeeded(call.result),"
+    assert f"    {success}" in first.lines
+    assert second.lines == (success,)
+
+
+@pytest.mark.parametrize(
+    ("body", "declaration", "promise"),
+    [
+        (PASSES_ON, "refusals=[SoldOut],", "not seen"),
+        (PASSES_ON, "refusals=[SoldOut], success=lambda call: 'Booked' in call.result,", "not seen"),
+        ('remembered["client"].book(at)\nreturn "Booked."', "", "not seen"),
+        ('return "Booked." if at else "No."', "success=lambda call: 'Booked' in call.result,", "in doubt"),
+    ],
+)
+def test_only_a_refusal_that_the_review_has_tried_is_called_recognized(
+    reviewed: Reviewer, body: str, declaration: str, promise: str
+) -> None:
+    assert reviewed(program(body, declaration)).tools[0].refusal == promise
 
 
 def test_an_error_of_a_function_that_the_tool_calls_is_offered_as_a_refusal(reviewed: Reviewer) -> None:
@@ -244,8 +276,8 @@ def test_pasted_decorators_judge_each_result_and_name_the_functions_to_write(rev
 
     kinds = {each.tool: (each.kind, each.refusal) for each in report.tools}
     assert kinds["book_table"] == ("compensable", "recognized")
-    assert kinds["update_booking"] == ("restorable", "recognized")
-    assert kinds["send_receipt"] == ("irreversible", "recognized")
+    assert kinds["update_booking"] == ("restorable", "not seen")
+    assert kinds["send_receipt"] == ("irreversible", "not seen")
     assert [each.evidence for each in asked(report, "undefined_name")] == [
         "undo_book_table",
         "read_booking_fields, write_booking_fields",
@@ -317,6 +349,20 @@ def test_the_command_runs_no_tool_and_prints_json(
 
     assert json.loads(capsys.readouterr().out)["passed"] is (code == 0)
     assert not (tmp_path / "booked").exists()
+
+
+def test_a_message_for_a_graph_that_takes_none_points_to_input(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    name = f"app_{uuid.uuid4().hex}"
+    source = 'agent = Countermand(name="diner").wrap(entrypoint()(lambda request, *, previous=None: 1))'
+    (tmp_path / f"{name}.py").write_text(HEAD + source)
+
+    assert main.run(["check", f"{name}:agent", "-m", "A table", "--yes"]) == 2
+
+    assert "own input with --input JSON" in capsys.readouterr().err
 
 
 def test_an_update_whose_id_is_in_a_dict_gets_a_lock_for_each_object(reviewed: Reviewer) -> None:
