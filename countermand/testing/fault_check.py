@@ -203,7 +203,8 @@ class _FaultCheck:
             if cause and cause.kind is not CauseKind.REVOKED and reports[write.call.saga_id].state not in LASTING:
                 rollback = Finding(
                     problem=f"the plain graph keeps {write.description}, and the wrapped one does not: {cause.message}",
-                    advice="If a refused call is not essential, declare its tool with optional=True. If the rollback "
+                    advice=_how_to_pass_breakpoint(self.first)
+                    or "If a refused call is not essential, declare its tool with optional=True. If the rollback "
                     "is intended, check a conversation that commits, or a recording of this one.",
                 )
                 if self.driver.is_scripted:
@@ -394,7 +395,18 @@ def _made_once(run: ObservedRun, before: ProviderState, with_first: ProviderStat
 def _failures_of(run: ReplayRun) -> list[str]:
     """Why the messages of a run have failed."""
     errors = [masked(f"{type(sent.error).__name__}: {as_one_line(sent.error)}") for sent in run.sent if sent.error]
-    return errors or [report.cause.message for report in run.observed.reports.values() if report.cause]
+    causes = [report.cause.message for report in run.observed.reports.values() if report.cause]
+    return errors or [*causes, *filter(None, [_how_to_pass_breakpoint(run)])]
+
+
+def _how_to_pass_breakpoint(run: ReplayRun) -> str:
+    """Empty unless a conversation has ended at a breakpoint."""
+    if not run.stopped_before:
+        return ""
+    return (
+        f"the graph waits at a breakpoint before {', '.join(run.stopped_before)}: to continue, pass its input with "
+        "--input JSON, followed by --input null (in a test, by None)"
+    )
 
 
 async def _revoke_out_of_order(

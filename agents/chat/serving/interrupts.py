@@ -46,14 +46,18 @@ def waits_of(interrupts: Sequence[Interrupt]) -> RunWaitConditions:
 
 def waits_at_breakpoint(state: StateSnapshot) -> RunWaitConditions:
     """Ask for the approval of each tool call that would run after a breakpoint, or else whether to continue."""
-    states = [*_with_subgraphs(state)]
-    # A subgraph may share its messages with its parent.
-    calls = {repr(call): call for each in states for call in _last_calls(each)}.values()
+    calls = calls_at_breakpoint(state)
     requests = [_approval_for_call(call["name"], to_jsonable_python(call["args"], fallback=str)) for call in calls]
     if not requests:
         requests.append(_approval_for_interrupt("Shall I continue?"))
-    checkpoints = [get_checkpoint_id(each.config) or "" for each in states]
+    checkpoints = [get_checkpoint_id(each.config) or "" for each in _with_subgraphs(state)]
     return RunWaitConditions(breakpoint=StaticBreakpoint(checkpoints=tuple(checkpoints), questions=tuple(requests)))
+
+
+def calls_at_breakpoint(state: StateSnapshot) -> list[ToolCall]:
+    """The tool calls that would run after a breakpoint."""
+    # A subgraph may share its messages with its parent.
+    return [*{repr(call): call for each in _with_subgraphs(state) for call in _last_calls(each)}.values()]
 
 
 def _with_subgraphs(state: StateSnapshot) -> Iterator[StateSnapshot]:

@@ -18,7 +18,7 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.masking import masked, without_keys
+from countermand.saga.model.masking import masked_start, without_keys
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.serialization import EXACT_VALUE, load, violation
@@ -207,7 +207,7 @@ class BundledMessage(FrozenModel):
                 pass
             case _:
                 sent = self.answers[0].answer if self.answers else self.input
-        return masked(f"{sent!r:.100}")
+        return repr(masked_start(sent, 100)) if isinstance(sent, str) else masked_start(repr(sent), 100)
 
 
 class ReplayBundle(FrozenModel):

@@ -22,16 +22,19 @@ from langgraph.types import Command, StateSnapshot
 from pydantic import JsonValue
 
 from countermand.agents.chat.runtime_context import is_turn_context
+from countermand.agents.chat.serving.interrupts import calls_at_breakpoint, waits_of
 from countermand.agents.langgraph.approvals import ApprovalRequestRef
 from countermand.agents.langgraph.calls.tool_runner import running_tool
+from countermand.agents.langgraph.calls.waits import log_pending
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.transaction.run_recorder import RecordedQuestion
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.langgraph.wrap import WrapArguments, unwrap, wrapping_of
 from countermand.application.client import Countermand
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import NoTransaction
-from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest, PendingStep
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import ANONYMOUS, JsonObject
 from countermand.saga.policy.approvals import decide_approval
@@ -40,6 +43,11 @@ from countermand.testing.replay.bundle import BundledAnswer, BundledMessage, Rep
 from countermand.testing.replay.bundling import find_question
 from countermand.testing.replay.player import ToolResultPlayer
 from countermand.tools.adapters.saga_tool import ToolInvocation, block_scope
+
+_POLL_BACKOFF = Backoff(0.1, 1)
+
+_LONGEST_WAIT = 60.0
+"""Seconds to wait for a pending call. It may be waiting for a person, or for days."""
 
 
 class _WatchedStore(InMemoryStore):
@@ -75,12 +83,14 @@ class UnattendedConversation:
 
     Attributes:
         transactions: The transactions that the runs have begun.
+        stopped_before: The next nodes, if the latest message has ended at a breakpoint.
     """
 
     def __init__(
         self, graph: AnyGraph, bundle: ReplayBundle, player: ToolResultPlayer, context: object, *, is_live: bool
     ) -> None:
         self.transactions: list[Transaction] = []
+        self.stopped_before: tuple[str, ...] = ()
         self._bundle = bundle
         self._player = player
         self._context = context
@@ -120,6 +130,7 @@ class UnattendedConversation:
 
         continuations = message.continuations
         while True:
+            self.stopped_before = ()
             try:
                 await self._invoke(given, config, self._context or self._recorded_context(message))
             except Exception as error:  # noqa: BLE001 - the recorded run may have raised it too
@@ -128,11 +139,32 @@ class UnattendedConversation:
             questions = self._questions_of(thread)
             if decisions := self._decisions_on(questions):
                 given = _resume(decisions)
-            elif continuations and thread.next and not questions:
+            elif thread.next and not questions and (await self._continues_unasked(thread) or continuations > 0):
                 continuations -= 1
                 given = None
             else:
+                self.stopped_before = () if thread.interrupts else thread.next
                 return None
+
+    async def _continues_unasked(self, thread: StateSnapshot) -> bool:
+        """Whether a live conversation continues after a pause that has no question. This waits for pending calls."""
+        if not self._is_live:
+            return False
+        if thread.interrupts:
+            # A call that is being recovered in the background is what a fault has left, and is judged as it is.
+            pending = [step for step in waits_of(thread.interrupts).pending if not step.is_recovery]
+            return bool(pending) and await self._await_change(pending[0])
+        # A breakpoint before tool calls asks for their approval. Any other may be in a loop that waits for the user.
+        return bool(calls_at_breakpoint(await self._graph.aget_state(thread.config, subgraphs=True)))
+
+    async def _await_change(self, pending: PendingStep) -> bool:
+        """Wait for a pending call, and return whether it has finished or changed in time."""
+        saga = self.transactions[-1].saga_client
+        for pause in _POLL_BACKOFF.seconds(total=_LONGEST_WAIT):
+            if not await saga.still_awaits(pending, after=pause):
+                return True
+        log_pending(pending, saga.id)
+        return False
 
     async def _invoke(self, given: object, config: RunnableConfig, context: object) -> None:
         options = self._wrapping.options

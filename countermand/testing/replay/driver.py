@@ -81,6 +81,7 @@ class ReplayRun:
         actual: The conversation as a bundle.
         undeclared: The tools that have run outside the saga, and are not listed as reads.
         store_writers: The declared tools that have written to the empty store of a replay.
+        stopped_before: The next nodes, if the conversation has ended at a breakpoint.
     """
 
     observed: ObservedRun
@@ -90,6 +91,7 @@ class ReplayRun:
     sent: list[SentMessage] = field(default_factory=list[SentMessage])
     undeclared: set[str] = field(default_factory=set[str])
     store_writers: set[str] = field(default_factory=set[str])
+    stopped_before: tuple[str, ...] = ()
 
     @property
     def injector(self) -> FaultInjector:
@@ -230,6 +232,7 @@ class ReplayDriver:
         if conversation:
             run.undeclared.update(*(each.run_state.undeclared for each in conversation.transactions))
             run.store_writers.update(conversation.store_writers)
+            run.stopped_before = conversation.stopped_before
         await observed.wait_for_sagas(cancel_open=True)
         return observed.saga_ids[earlier_sagas:]
 

@@ -358,6 +358,45 @@ def test_a_pending_call_with_a_probe_by_values_is_found_without_its_annotation(p
         check(sagas, trip, state=agency.state, faults=[])
 
 
+def test_a_graph_that_pauses_for_a_pending_call_is_resumed_once_that_has_finished() -> None:
+    agency = Agency()
+
+    def find(call: Call) -> int | None:
+        return agency.keys.get(call.key)
+
+    @compensable(undo=agency.cancel, undo_by="fenced_key", probe=find, probe_by="key", refusals=())
+    @tool
+    def book(item: str, idempotency_key: str) -> Any:
+        """Book an item."""
+        agency.book(item, idempotency_key)
+        return Pending(reference=idempotency_key, deadline=timedelta(days=1), poll_after=timedelta(seconds=0.5))
+
+    report = report_of(agency, [book], faults=[InjectedFault.ROLLBACK, InjectedFault.LOST_RESPONSE])
+
+    assert (report.summary, agency.rows) == ("0 failed, 4 passed", {}), str(report)
+
+
+def test_a_breakpoint_before_tool_calls_is_passed_like_an_approval() -> None:
+    agency = Agency()
+    tools = [booking(agency), booking(agency, name="insure")]
+    agent = Countermand(name="agency").wrap(create_agent(Model(agency=agency), tools, interrupt_before=["tools"]))
+
+    report = check(agent, "A trip", state=agency.state, faults=[InjectedFault.REFUSAL])
+
+    assert (report.summary, agency.rows) == ("0 failed, 4 passed", {})
+
+
+@pytest.mark.parametrize("stop", [{"interrupt_before": ["model"]}, {"interrupt_after": ["tools"]}])
+def test_a_conversation_that_ends_at_another_breakpoint_is_told_how_to_continue(stop: dict[str, Any]) -> None:
+    agency = Agency()
+    agent = Countermand(name="agency").wrap(create_agent(Model(agency=agency), [booking(agency)], **stop))
+
+    with pytest.raises((CountermandError, CheckFailed), match=r"at a breakpoint before model.*--input null"):
+        check(agent, "A trip", state=agency.state, faults=[])
+
+    assert check(agent, "A trip", None, None, state=agency.state, faults=[]).passed
+
+
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     agency, items = Agency(), list[str]()
 

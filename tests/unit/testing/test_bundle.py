@@ -16,3 +16,9 @@ def test_a_key_is_masked_and_its_encoded_copy_is_dropped(tmp_path: Path) -> None
     ReplayBundle(format=2, messages=(message,)).save(tmp_path / "bundle.json")
 
     assert load_bundle(tmp_path / "bundle.json").messages[0].tool_calls[0].result == {"result": SECRET}
+
+
+def test_the_title_of_a_long_message_shows_that_it_is_shortened() -> None:
+    message = BundledMessage(input={"messages": [{"role": "user", "content": "Book a table. " * 20}]})
+
+    assert message.title.endswith("…'")
