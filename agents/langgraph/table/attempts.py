@@ -73,14 +73,22 @@ class RecordedResponse:
 def _status_and_body(response: object) -> tuple[int, str] | None:
     """What may be stored of an HTTP response; None for any other value. Its request has the caller's credentials."""
     status = getattr(response, "status_code", None)
-    # The public ``content`` of a streamed response would wait for the network.
-    content = getattr(response, "_content", None)
+    content = _received_body(response)
     if not isinstance(status, int) or not isinstance(content, bytes):
         return None
     try:
         return status, json.dumps(_storable("body", json.loads(content)), ensure_ascii=False)
     except ValueError, RecursionError:
         return status, _masked_text(content.decode(errors="replace"))
+
+
+def _received_body(response: object) -> object:
+    """The body of an HTTP response, if that needs no wait for the network; otherwise None."""
+    # requests would read a stream that is still open. httpx raises ``ResponseNotRead``, which is a ``RuntimeError``.
+    with suppress(RuntimeError, OSError):
+        if getattr(getattr(response, "raw", None), "closed", True):
+            return getattr(response, "content", None)
+    return None
 
 
 def _storable(name: str, value: object) -> JsonValue:

@@ -15,6 +15,7 @@ from langchain_core.tools import StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
 from langgraph.types import Command, RetryPolicy, interrupt
+from urllib3 import HTTPResponse
 
 from countermand import Countermand, compensable, irreversible
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -107,7 +108,7 @@ def httpx_response(body: bytes) -> Any:
 def requests_response(body: bytes) -> Any:
     response = requests.Response()
     response.status_code = 402
-    response.raw = BytesIO(body)
+    response.raw = HTTPResponse(BytesIO(body), preload_content=False)
     assert response.content == body
     return response
 
@@ -141,6 +142,29 @@ def test_a_resumed_node_reads_the_http_response_of_its_refusal(
     assert (run_twice(sagas, work, again="resume"), bank.paid) == ("committed", ["B"])
     assert "hunter2" not in texts[1]
     assert "4242 4242 4242 4242" not in texts[1]
+
+
+@pytest.mark.parametrize("client", ["httpx", "requests"])
+def test_the_streamed_body_of_a_refusal_is_left_to_its_caller(sagas: Countermand, client: str) -> None:
+    body = BytesIO(b"no_funds")
+    response: Any = httpx.Response(402, content=body, request=httpx.Request("POST", "http://bank.test"))
+    if client == "requests":
+        response = requests.Response()
+        response.status_code = 402
+        response.raw = HTTPResponse(body, preload_content=False)
+    errors = (httpx.HTTPStatusError, requests.HTTPError)
+
+    @compensable(undo=lambda _: None, refusals=errors, optional=True)
+    def pay() -> None:
+        response.raise_for_status()
+
+    def work() -> None:
+        with suppress(*errors):
+            pay()
+
+    run_twice(sagas, work, again="resume")
+
+    assert body.tell() == 0
 
 
 def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> None:
