@@ -18,7 +18,7 @@ from countermand.agents.batch.snapshot import BatchSnapshot
 from countermand.agents.batch.state import FAILED, BatchSettings, BatchStatus
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.terminal.console import COMMITTED, OPEN, USAGE, exit_code_of, one_line, worst
-from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.exception_formatting import counted, without_json
 
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""
@@ -210,7 +210,7 @@ def failure_lines(failures: Sequence[FailureGroup]) -> list[str]:
 def _failure_line(failures: FailureGroup) -> str:
     """How many lines failed for one reason, and the message of the first."""
     at_tool = f" at {failures.tool}" if failures.tool else ""
-    reason = one_line(failures.message.removeprefix(f"{failures.tool}: "))
+    reason = one_line(without_json(failures.message).removeprefix(f"{failures.tool}: "))
     return f"  {counted(failures.lines, 'line')} failed{at_tool}: {reason}"
 
 

@@ -16,6 +16,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, AnyMessage
 from langchain_core.runnables import RunnableConfig
+from langgraph.config import get_config
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -348,6 +349,23 @@ def test_a_graphs_config_has_its_user_and_what_the_operator_has_set(sagas: Count
     for invalid in {"thread_id": "mine"}, {"passenger": "{customer}"}:
         with pytest.raises(CountermandError, match="configurable"):
             sagas.serve(chain(show), name="config", configurable=invalid)
+
+
+def test_a_principal_from_a_key_of_the_config_is_told_to_set_that_key(sagas: Countermand, desk: Desk) -> None:
+    def customer(_run: object) -> Principal:
+        return Principal(user=get_config().get("configurable", {}).get("customer_id", "guest"))
+
+    def node(_state: MessagesState) -> None:
+        desk.book.invoke({"what": "flight"})
+
+    def say(**configurable: str) -> Any:
+        served = sagas.serve(graph, name=uuid.uuid4().hex, configurable=configurable)
+        return sagas.chat(served, principal=Principal(user="ada")).say("go")
+
+    graph = sagas.wrap(chain(node), principal=customer)
+
+    assert "--configurable 'customer_id={user}'" in say().saga.cause.message
+    assert (say(customer_id="{user}").ending, desk.booked) == ("committed", ["flight"])
 
 
 async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, desk: Desk) -> None:
