@@ -171,6 +171,7 @@ class CallTable:
                 holders = [*filter(stored, record.held_by)]
                 if holders and record.unclaimed:
                     record.claim(holders[-1])
+                    self._claim_refusals_before(record)
                 elif holders and not stored(record.position):
                     claimed_twice = record
         return claimed_twice
@@ -236,11 +237,14 @@ class CallTable:
                 record = self._add(site, tool, args, fingerprint)
             else:
                 record.repeat(site.position, replays_refusal=self.is_final(record))
-            for refused in self.refused_calls():
-                if refused.identity in record.preceding.refused:
-                    # It may have ended its ``@task``, but the code around that has got it, and has gone on.
-                    refused.claim(refused.position)
+            self._claim_refusals_before(record)
             return record
+
+    def _claim_refusals_before(self, call: CallRecord) -> None:
+        """Claim the refusals to which a call reacts. They may have ended a ``@task``, but its caller has gone on."""
+        for refused in self.refused_calls():
+            if refused.identity in call.preceding.refused:
+                refused.claim(refused.position)
 
     def is_final(self, refused: CallRecord) -> bool:
         """Whether a repeat gets a call's refusal again, because its code has gone on to another effect.

@@ -163,6 +163,10 @@ COMMITTED = {
         graph(1, node(2, Option.HANDLER, Part(Kind.REPEAT, 3, (card_per_task(4),), times=2), ask(5))),
         faults=error("before 4", 2),
     ),
+    "a resumed node that has tried each card in a task pays with the first again, and is retried": Case(
+        graph(1, node(2, Option.RETRY, card_per_task(3), ask(4), replace(call(5, "charge"), item="item3"))),
+        faults=error("after 5"),
+    ),
     "an e-mail waits for a task that tries each card in a task": Case(
         graph(1, node(2, gather(3, task(4, card_per_task(5)), task(6, call(7, "mail")))))
     ),
