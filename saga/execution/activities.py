@@ -81,7 +81,7 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.exception_formatting import as_one_line, for_developer
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
@@ -196,10 +196,6 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
     if output.result is None or output.failure is not None:
         return output
     snapshot = await _read_after(tool, call, step.args, pipeline, deadline=read_deadline)
-    if snapshot is not None and snapshot.cleared:
-        problem = f"it has cleared {', '.join(snapshot.cleared)} instead of setting it"
-        error = PartlyDone(for_developer(problem, "declare success=, to say which of its results are failures"))
-        return StepOutput(result=None, snapshot=snapshot, failure=failure_of(tool, error))
     return StepOutput(result=output.result, snapshot=snapshot)
 
 

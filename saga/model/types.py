@@ -123,7 +123,6 @@ class ObjectSnapshot(FrozenModel):
         has_after: False until the call has answered, and its object has been read again.
         version: The object's version before the call, until then.
         showed_no_change: The call has answered, but the read after it lacked the change that was to be expected.
-        cleared: The fields that the call has emptied, although it was to give them a value. This is not stored.
     """
 
     before: JsonObject | None = None
@@ -131,7 +130,6 @@ class ObjectSnapshot(FrozenModel):
     has_after: bool = False
     version: JsonValue = Field(default=None, exclude_if=lambda version: version is None)
     showed_no_change: bool = Field(default=False, exclude_if=lambda showed_no_change: not showed_no_change)
-    cleared: tuple[str, ...] = Field(default=(), exclude=True)
 
     @property
     def changed_nothing(self) -> bool:

@@ -97,7 +97,6 @@ class _UpdateRestorer:
         delete = options.get("delete")
         result = options.get("result")
         self._results = classifier.results
-        self._declares_success = bool(options.get("success"))
         self._reader = reader
         self._write = classifier.callback("write", write)
         self._delete = delete and classifier.callback("delete", delete)
@@ -152,11 +151,7 @@ class _UpdateRestorer:
             return step.snapshot.model_copy(update={"showed_no_change": True})
 
         # Not the intended values: a provider may normalize them, as Kubernetes stores "0.5" as "500m".
-        ours = pick(after, changed)
-        # Say a move frees its old slot, finds the new one taken, and returns that as text. Null is neither the old
-        # value, which a lagging read would show, nor a form of the new one. Only ``success`` can call that a success.
-        cleared = () if self._declares_success else [name for name in ours if ours[name] is None and intended.get(name)]
-        return ObjectSnapshot(before=pick(before, changed), after=ours, has_after=True, cleared=tuple(cleared))
+        return ObjectSnapshot(before=pick(before, changed), after=pick(after, changed), has_after=True)
 
     async def probe(self, step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
         """Tell by the object's current value whether a call has landed.

@@ -553,40 +553,6 @@ class SeatRefused(ToolRefused):
     pass
 
 
-@pytest.mark.parametrize(
-    ("asked", "stored", "declares_success", "is_kept"),
-    [
-        pytest.param("13:00", None, False, False, id="half a move"),
-        pytest.param("1 pm", "13:00", False, True, id="normalized"),
-        pytest.param("13:00", "09:00", False, True, id="lagging"),
-        pytest.param("", None, False, True, id="an empty value is stored as null"),
-        pytest.param("never", None, True, True, id="success= decides"),
-    ],
-)
-def test_a_call_that_clears_a_field_which_it_was_to_set_is_undone(
-    sagas: Countermand, asked: str, stored: str | None, *, declares_success: bool, is_kept: bool
-) -> None:
-    visit: dict[str, str | None] = {"at": "09:00"}
-    declare = partial(restorable, success=lambda _: True) if declares_success else restorable
-
-    @declare(
-        read=lambda _: visit,
-        write=lambda call: visit.update(call.value),
-        sets=lambda call: call.args,
-        locks=uuid.uuid4().hex,
-        refusals=[ValueError],
-    )
-    def move(at: str) -> str:
-        visit["at"] = stored
-        return f"The desk has answered about {at}."
-
-    with suppress(SagaRolledBack), sagas.transaction() as saga:
-        move(asked)
-
-    expected = ("committed", stored) if is_kept else ("compensated", "09:00")
-    assert (sagas.report(saga.id).state, visit["at"]) == expected
-
-
 @pytest.mark.parametrize("error", [NoSuchSeat("12A"), SeatRefused("12A"), None])
 def test_code_gets_the_refusal_with_which_the_read_has_stopped_its_call(
     sagas: Countermand, error: Exception | None
