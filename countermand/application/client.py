@@ -78,7 +78,8 @@ class Countermand:
         name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
             it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
             same working folder, and the same values in variables like ``DATABASE_URL``. Set it in production.
-        lease: How long after its process has died a saga is rolled back, unless its run is resumed.
+        lease: How long after its process has died a saga's rollback begins, unless its run is resumed. A call that
+            was under way may delay it by another 45 seconds.
         resume_within: How long an interrupted run keeps its saga open.
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
             which must be text or numbers, are recorded with each step, so that any process can restore them.
