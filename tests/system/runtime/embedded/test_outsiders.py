@@ -80,6 +80,7 @@ async def test_a_saga_that_they_signal_and_terminate_is_recovered(shop: Counterm
         async with shop.transaction() as saga:
             await open_account(CARD)
             await outsider.get_workflow_handle(saga.id).signal("countermand.cancel_call", FORGED)
+            await outsider.get_workflow_handle(saga.id).signal("countermand.pause", FORGED)
             await outsider.get_workflow_handle(saga.id).terminate()
             await recover(await shop.client(), saga.id)
 
