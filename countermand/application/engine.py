@@ -33,7 +33,7 @@ from countermand.agents.langgraph.transaction.tool_activities import Application
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.runtime.draining import CallDrain
 from countermand.runtime.worker_versioning import deployment_of, stand_by
-from countermand.saga.execution.undo_verification import read_environment
+from countermand.saga.execution.environment import read_environment
 from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import CLIENT_OVERDUE, RECOVERS, SETTLE_TYPE

@@ -2,11 +2,12 @@
 
 - State: ``step`` models one tool call, and ``step_state`` the phases of its life cycle.
 - Forward: ``step_runner`` takes a step to its outcome, ``step_locks`` locks it, and ``forward_recovery`` retries it.
+  ``step_actions`` finds the earlier calls of a ``once_per`` action.
 - Backward: ``rollback`` runs each ``undo`` in reverse order, and ``handing_over`` passes on those that wait.
 - ``timers`` says when a pending call is polled next, and when a failed undo is tried again.
 - ``completions`` takes the reports on pending calls and undos, and ``metrics`` counts sagas and undos.
 - ``activity_scheduling`` schedules the activities. ``activities`` and ``undo_activities`` run in the worker, within
-  ``activity_context``, and use ``results``, ``undoable`` and ``undo_verification``.
+  ``activity_context``, and use ``results``, ``environment``, ``undoable`` and ``undo_verification``.
 - ``audit_journal`` collects the audit entries, and ``resets`` continues a saga after a workflow reset.
 
 May import ``locks``, ``records`` and the layers below them.

@@ -38,6 +38,7 @@ from countermand.saga.execution.activity_context import (
     tool_errors,
     within_activity,
 )
+from countermand.saga.execution.environment import check_environment
 from countermand.saga.execution.reset_guards import is_reset_run
 from countermand.saga.execution.resets import NOT_RUN_AFTER_RESET
 from countermand.saga.execution.results import (
@@ -51,7 +52,6 @@ from countermand.saga.execution.results import (
 )
 from countermand.saga.execution.undo_activities import preview_activity, undo_activity, undoable_activity
 from countermand.saga.execution.undo_verification import (
-    check_environment,
     finds_effect,
 )
 from countermand.saga.history.payloads import StepPayloads, load_payloads

@@ -26,9 +26,10 @@ from pydantic import JsonValue
 from temporalio import activity
 from temporalio.client import Client
 
+from countermand.saga.execution.environment import check_environment
 from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.execution.results import recorded_args
-from countermand.saga.execution.undo_verification import check_environment, finds_effect
+from countermand.saga.execution.undo_verification import finds_effect
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import ClosedSaga, read_closed
 from countermand.saga.ledger.steps import RecordedStep

@@ -29,7 +29,7 @@ from countermand.saga.execution.open_sagas import publish_used_ids
 from countermand.saga.execution.resets import first_reached_after_reset, recall_call, reset_conflict
 from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.execution.step_locks import claim_or_repeat
+from countermand.saga.execution.step_actions import claim_or_repeat
 from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.execution.undo import await_undo, recheck_inline, undo_step
 from countermand.saga.model.errors import ToolRefused

@@ -19,6 +19,7 @@ from countermand.saga.execution.activity_context import (
     this_attempt,
     tool_errors,
 )
+from countermand.saga.execution.environment import check_environment
 from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, probe_shows_another, without_later_calls
 from countermand.saga.execution.later_sagas import harmed_sagas
 from countermand.saga.execution.reset_guards import undone_before_reset
@@ -29,7 +30,6 @@ from countermand.saga.execution.results import (
 )
 from countermand.saga.execution.undo_verification import (
     as_forward_call,
-    check_environment,
     finds_effect,
     recheck_by_probe,
     undo_without_result,

@@ -28,7 +28,7 @@ from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_scheduling import call_price, call_read
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.step import REUSED_PAYMENTS, SagaStep
-from countermand.saga.execution.step_locks import find_once_per_status
+from countermand.saga.execution.step_actions import find_once_per_status
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.activity_inputs import InnerCallRules
 from countermand.saga.model.conflicts import shown_fields
