@@ -498,8 +498,9 @@ class Transaction:
         if self.served is not None:
             problem += (
                 ": a served graph acts for the conversation's user, so principal= must return that user. If it "
-                "reads a key of the config, set that key, as in --configurable 'customer_id={user}'. If it reads the "
-                "context, give that a field user_id"
+                "reads a key of the config, set that key, as in --configurable 'customer_id={user}'. Or give its "
+                "context a field user_id, and wrap the graph with "
+                "principal=lambda run: Principal(user=run.context.user_id)"
             )
         self.stop(CountermandError(problem))
 
