@@ -497,10 +497,8 @@ class Transaction:
         problem = f"saga {self.saga_client.id} belongs to another principal than {principal.stored}"
         if self.served is not None:
             problem += (
-                ": a served graph acts for the conversation's user, so principal= must return that user. If it "
-                "reads a key of the config, set that key, as in --configurable 'customer_id={user}'. Or give its "
-                "context a field user_id, and wrap the graph with "
-                "principal=lambda run: Principal(user=run.context.user_id)"
+                ": a served graph acts for its user, so pass principal=lambda run: Principal(user=run.context.user_id)"
+                ", or set the key that yours reads, as in --configurable 'customer_id={user}'"
             )
         self.stop(CountermandError(problem))
 

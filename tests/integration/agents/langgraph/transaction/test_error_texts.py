@@ -225,5 +225,5 @@ def test_a_served_graph_with_a_fixed_principal_is_told_what_to_change(sagas: Cou
     cause = sagas.chat(served, principal=Principal(user="eve")).say("a room").saga.cause
 
     assert cause is not None
-    assert "wrap the graph with principal=lambda run: Principal(user=run.context.user_id)" in cause.message
+    assert "pass principal=lambda run: Principal(user=run.context.user_id)" in cause.message
     assert desk.booked == []
