@@ -125,14 +125,8 @@ async def test_undo_restores_the_cart_of_earlier_messages_and_frees_its_coupon(c
     assert customer.orders == [({"lamp": 1}, [3600])]
 
 
-async def test_an_order_whose_message_changed_a_quantity_is_left_to_an_operator(customer: Customer) -> None:
-    """A known limit: the preview takes the checkout's emptying of the cart for somebody's change."""
-    said = await customer.say("1 lamp", "2 lamps, pay with tok_visa", "/undo")
-
-    assert "nothing was changed" in said
-    assert (customer.cart, customer.orders) == ({}, [({"lamp": 2}, [8000])])
-
-    await customer.commands.run("saga", "revoke", f"{customer.name}/t2", "--despite-conflicts")
+async def test_undo_restores_a_quantity_that_the_message_of_an_order_has_changed(customer: Customer) -> None:
+    await customer.say("1 lamp", "2 lamps, pay with tok_visa", "/undo")
 
     assert (customer.cart, customer.orders) == ({"lamp": 1}, [])
 
