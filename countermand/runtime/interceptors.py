@@ -7,7 +7,7 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import NoReturn, override
+from typing import Any, NoReturn, override
 
 from temporalio import activity, workflow
 from temporalio.client import AsyncActivityHandle
@@ -19,6 +19,7 @@ from temporalio.worker import (
     HandleSignalInput,
     HandleUpdateInput,
     Interceptor,
+    StartChildWorkflowInput,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
@@ -185,6 +186,15 @@ class _RestoreInbound(WorkflowInboundInterceptor):
 class _RestoreOutbound(WorkflowOutboundInterceptor):
     @override
     def continue_as_new(self, input: ContinueAsNewInput) -> NoReturn:
-        if is_restored():
-            input.headers = {**input.headers, RESTORED: workflow.payload_converter().to_payload(STOPPED)}
+        _pass_on_restore(input)
         super().continue_as_new(input)
+
+    @override
+    async def start_child_workflow(self, input: StartChildWorkflowInput) -> workflow.ChildWorkflowHandle[Any, Any]:
+        _pass_on_restore(input)
+        return await super().start_child_workflow(input)
+
+
+def _pass_on_restore(run: ContinueAsNewInput | StartChildWorkflowInput) -> None:
+    if is_restored():
+        run.headers = {**run.headers, RESTORED: workflow.payload_converter().to_payload(STOPPED)}

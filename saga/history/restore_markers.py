@@ -5,8 +5,8 @@ steps that the backup knows could refund an order that was shipped. So a restore
 its steps as residuals, which only an operator resolves.
 
 A workflow of the user's own may have begun its saga only after the backup. Nothing shows which workflows have a saga
-ahead of them. So a restore signals each that was busy, and that holds its saga if it comes to one. So do the
-runs as which it continues: any of them may repeat a run that the backup lacks.
+ahead of them. So a restore signals each that was busy, and that holds its saga if it comes to one. So do its
+children, and the runs as which it continues: any of them may repeat a run that the backup lacks.
 """
 
 from typing import NoReturn, cast
@@ -29,7 +29,7 @@ STOPPED = "it was running in a backup that was restored"
 """The reason with which a restore terminates a workflow."""
 
 RESTORED = "countermand.restored"
-"""The signal to a workflow that was busy in a backup, and had no open saga; and the header of its later runs."""
+"""The signal to a workflow that was busy in a backup, and had no open saga; and the header of the runs it starts."""
 
 _LAST = 999
 """The step number of ``AFTER_BACKUP``, higher than that of any real step."""

@@ -178,24 +178,29 @@ async def test_a_saga_that_had_not_begun_in_the_backup_makes_no_call(env: DemoEn
 
 @workflow.defn(sandboxed=False)
 class Postponed(PlannedSaga):
-    """Continues as new twice before its saga."""
+    """Leaves its saga to a later run, by way of children and of continuing as new."""
 
     @workflow.run
-    async def run(self, plan: Plan, runs_left: int = 2) -> SagaReport:
-        if runs_left:
-            workflow.continue_as_new(args=[plan, runs_left - 1])
-        return await super().run(plan)
+    async def run(self, plan: Plan, way: Sequence[str] = ()) -> SagaReport:
+        match way:
+            case ["continue", *rest]:
+                workflow.continue_as_new(args=[plan, rest])
+            case ["child", *rest]:
+                return await workflow.execute_child_workflow(Postponed.run, args=[plan, rest])
+            case _:
+                return await super().run(plan)
 
 
-async def test_a_workflow_that_continues_as_new_before_its_saga_makes_no_call(env: DemoEnv) -> None:
-    plan = Plan(steps=ORDER_PLAN[:RESERVE], options=env.options)
-    order = await env.client.start_workflow(Postponed.run, args=[plan, 2], id=env.new_id(), task_queue=env.task_queue)
+@pytest.mark.parametrize("way", ["continue continue", "child", "child continue child"])
+async def test_a_saga_that_a_busy_workflow_leaves_to_a_later_run_makes_no_call(env: DemoEnv, way: str) -> None:
+    args = [Plan(steps=ORDER_PLAN[:RESERVE], options=env.options), way.split()]
+    order = await env.client.start_workflow(Postponed.run, args=args, id=env.new_id(), task_queue=env.task_queue)
 
     await hold_everything(env.client)
 
     async with Worker(env.client, task_queue=env.task_queue, workflows=[Postponed]):
         assert ((await order.result()).state, await env.world.operations()) == (SagaState.NEEDS_ATTENTION, [])
-        later = env.client.execute_workflow(Postponed.run, args=[plan, 2], id=env.new_id(), task_queue=env.task_queue)
+        later = env.client.execute_workflow(Postponed.run, args=args, id=env.new_id(), task_queue=env.task_queue)
         assert (await later).state is SagaState.COMMITTED
 
 
