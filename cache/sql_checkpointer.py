@@ -51,7 +51,6 @@ from sqlalchemy import (
     LargeBinary,
     Select,
     Text,
-    bindparam,
     delete,
     func,
     select,
@@ -73,7 +72,10 @@ _MAX_BYTES = 2**29
 _DELETE_BATCH_SIZE = 100
 
 _TOMBSTONE = ""
-"""The issuer of the fence that marks a thread as erased. Its number is the time of that, in minutes since 1970."""
+"""The issuer of the fence that marks a thread as erased. Its number is the time of that, in minutes since 1970.
+
+Each write uses this fence with the number 0, so it fails after an erasure, and an erasure waits for its commit.
+"""
 
 # Checkpoints are ordered by their ids, byte by byte.
 _Key = Text().with_variant(Text(collation="C"), "postgresql")
@@ -124,12 +126,7 @@ CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, v
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
 
-
-_ERASED_AMONG = (
-    select(_FenceRow.thread)
-    .filter_by(issuer=_TOMBSTONE)
-    .where(_FenceRow.thread.in_(bindparam("threads", expanding=True)))
-)
+_IS_TOMBSTONE = (_FenceRow.issuer == _TOMBSTONE) & (_FenceRow.number > 0)
 
 
 class ThreadErased(CountermandError):
@@ -378,8 +375,10 @@ class SqlCheckpointer(ThreadedCheckpointer):
         threads = {*self._sources, *(row.key["thread"] for row in rows)}
         if by_statement:
             with self._writing() as connection:
-                if erased := connection.scalar(_ERASED_AMONG, {"threads": [*threads]}):
-                    raise ThreadErased(f"the thread {erased} was erased")
+                # All writers lock in the same order, so they can't deadlock.
+                for thread in sorted(threads):
+                    if not self._raise(connection, thread, _TOMBSTONE, 0):
+                        raise ThreadErased(f"the thread {thread} was erased")
                 for statement, parameters in by_statement.items():
                     connection.execute(statement, parameters)
 
@@ -452,7 +451,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
         for batch in batched(threads, _DELETE_BATCH_SIZE, strict=False):
             with self._writing() as connection:
                 # The fences come first: on PostgreSQL that waits for a write under way, whose rows are then found.
-                connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(batch), _FenceRow.issuer != _TOMBSTONE))
+                connection.execute(delete(_FenceRow).where(_FenceRow.thread.in_(batch), ~_IS_TOMBSTONE))
                 for table in (_WriteRow, _CheckpointRow):
                     connection.execute(delete(table).where(table.thread.in_(batch)))
         if threads:
@@ -461,7 +460,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def add_tombstones(self, threads: Iterable[str]) -> None:
         """Reject all further checkpoints of threads that are about to be erased, until ``delete_idle`` allows them."""
         tombstone = {"issuer": _TOMBSTONE, "number": math.ceil(datetime.now(UTC).timestamp() / 60)}
-        for batch in batched(threads, _DELETE_BATCH_SIZE, strict=False):
+        for batch in batched(sorted(threads), _DELETE_BATCH_SIZE, strict=False):
             with self._writing() as connection:
                 connection.execute(self._raise_fence, [{**tombstone, "thread": thread} for thread in batch])
 
@@ -473,7 +472,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def has_tombstone(self, thread: str) -> bool:
         """Whether a thread was erased, and still rejects all checkpoints."""
         with reading(self._engine) as connection:
-            return connection.scalar(_ERASED_AMONG, {"threads": [thread]}) is not None
+            return connection.scalar(select(_FenceRow.thread).filter_by(thread=thread).where(_IS_TOMBSTONE)) is not None
 
     def retire(self, thread: str) -> None:
         """Mark a thread that no turn will continue as idle, so that the next ``delete_idle`` erases it."""
@@ -536,14 +535,19 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def _writing(self) -> Generator[Connection]:
         # On PostgreSQL, an exclusive transaction would wait for all others that are exclusive, as the audit log's are.
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
-            # This locks the fence's row until the commit, so no takeover can come between the check and the write.
+            # No takeover can come between this check and the commit.
             if self._token is not None and not self._use(self._token, connection):
                 raise ThreadTakenOver(self._token.thread)
             yield connection
 
     def _use(self, token: FencingToken, connection: Connection) -> bool:
         """Store a token, and return whether no higher one was stored."""
-        return connection.execute(self._raise_fence, {**token._asdict(), "issuer": token.thread}).first() is not None
+        return self._raise(connection, token.thread, token.thread, token.number)
+
+    def _raise(self, connection: Connection, thread: str, issuer: str, number: int) -> bool:
+        """Raise a fence to a number, and return whether it was no higher. Its row stays locked until the commit."""
+        fence = {"thread": thread, "issuer": issuer, "number": number}
+        return connection.execute(self._raise_fence, fence).first() is not None
 
 
 def _serialize(serde: SerializerProtocol, value: object) -> bytes:
