@@ -139,6 +139,7 @@ TEST_TOOLS = """
 
 
 GRAPH_TESTS = (
+    "agents/chat/test_lost_runs.py",
     "agents/chat/test_served_edits.py",
     "agents/chat/test_served_graphs.py",
     "agents/chat/test_served_long_runs.py",

@@ -30,8 +30,9 @@ from tests.integration.programs.case import (
 )
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
+from tests.integration.programs.processes import Hang, Killed
 from tests.integration.programs.transcript import Turn, plain_turns, turn_of
-from tests.integration.programs.users import ChatUser, Ending, Hang, InProcessUser, Killed, Request
+from tests.integration.programs.users import ChatUser, Ending, InProcessUser, Request
 from tests.integration.programs.world import World, tally
 
 _SECOND_MESSAGE = "n"

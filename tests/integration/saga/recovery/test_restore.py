@@ -182,13 +182,11 @@ class Postponed(PlannedSaga):
 
     @workflow.run
     async def run(self, plan: Plan, way: Sequence[str] = ()) -> SagaReport:
-        match way:
-            case ["continue", *rest]:
-                workflow.continue_as_new(args=[plan, rest])
-            case ["child", *rest]:
-                return await workflow.execute_child_workflow(Postponed.run, args=[plan, rest])
-            case _:
-                return await super().run(plan)
+        if not way:
+            return await super().run(plan)
+        if way[0] == "continue":
+            workflow.continue_as_new(args=[plan, way[1:]])
+        return await workflow.execute_child_workflow(Postponed.run, args=[plan, way[1:]])
 
 
 @pytest.mark.parametrize("way", ["continue continue", "child", "child continue child"])
