@@ -110,6 +110,19 @@ def test_a_saga_with_a_conflict_is_left_whole_and_the_others_are_undone(team: Te
     assert team.confirm(preview) == report
 
 
+@pytest.mark.parametrize("in_one_saga", [True, False])
+def test_an_update_that_has_changed_nothing_hides_no_conflict(team: Team, *, in_one_saga: bool) -> None:
+    retitle = partial(team.edit, 1, title="bad")
+    spoiled = team.commit(lambda: team.desk.book("seat"), retitle, *[retitle] * in_one_saga)
+    team.commit(*[retitle] * (not in_one_saga), lambda: team.edit(2, title="bad"))
+    team.tracker.update(1, {"title": "theirs"})
+
+    preview = team.preview()
+
+    assert outcomes(preview)[spoiled] == outcomes(team.confirm(preview))[spoiled] == "conflict"
+    assert (team.titles, team.desk.booked) == (["theirs", "second"], ["seat"])
+
+
 def test_a_preview_does_not_show_an_intended_value_as_the_calls(own: Countermand) -> None:
     is_readable = [True, False]
 
