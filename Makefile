@@ -129,8 +129,15 @@ SYSTEM_TEST = -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 6
 test-system: system-programs ## the gate's system tests: one for each kind of kill, server and browser flow
 	$(BIN)/python $(SYSTEM_TEST) -m gate tests/system
 
-test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (about an hour)
-	$(BIN)/python $(TEST) --real-temporal tests/integration tests/unit
+# A process keeps its Temporal servers, which grow and slow down with each test. So each part gets new processes.
+REAL_TEST = $(BIN)/python $(TEST) --real-temporal
+FIRST_PART = $(addprefix tests/integration/,options agents programs)
+SECOND_PART = tests/integration/saga
+
+test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (two hours)
+	$(REAL_TEST) $(FIRST_PART)
+	$(REAL_TEST) $(SECOND_PART)
+	$(REAL_TEST) $(addprefix --ignore ,$(FIRST_PART) $(SECOND_PART)) tests/integration tests/unit
 	$(BIN)/python $(SYSTEM_TEST) tests/system
 
 test-production: system-programs ## the state machines, and the tests of locks, overload and recovery, under the production profile

@@ -17,7 +17,7 @@ jobs:
     container:
       image: python:3.14-bookworm
       options: --init --privileged
-    timeout-minutes: 150
+    timeout-minutes: 210
     steps:
       - uses: actions/checkout@v5
         with:
