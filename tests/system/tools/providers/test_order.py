@@ -138,4 +138,5 @@ async def test_the_order_leaves_nothing_wherever_it_fails(world: WorldUnderTest,
 
     report = await check_plan(world, *steps, faults=faults)
 
-    assert [run.fault for run in report.runs].count(InjectedFault.KILL) == (6 if full else 2)
+    injected = [run.fault for run in report.runs if not run.is_skipped]
+    assert injected.count(InjectedFault.KILL) == (6 if full else 2)
