@@ -327,7 +327,7 @@ async def _look_at_provider(
     """What a tool's ``read`` or probe shows of a committed call."""
     if call.snapshot is not None and call.snapshot.changed_nothing:
         # There is nothing to restore. But until its saga is revoked, it relies on the one that has set its values.
-        return UndoPreview()
+        return UndoPreview(is_no_op=True)
     if tool.preview is not None:
         return await tool.preview(call, args)
 

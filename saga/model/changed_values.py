@@ -64,6 +64,7 @@ class UndoPreview(FrozenModel):
         changes: Digests of the objects that the undo would change.
         uses: Digests of the objects that the call's effect refers to.
         harmed: Why the call must stay, by the ``saga_mark`` of each of the first later sagas that rely on it.
+        is_no_op: Whether the call is an update that has changed nothing, so that its undo changes nothing either.
     """
 
     has_looked: bool = True
@@ -75,6 +76,7 @@ class UndoPreview(FrozenModel):
     changes: tuple[str, ...] = ()
     uses: tuple[str, ...] = ()
     harmed: dict[str, Text] = Field(default={}, exclude_if=not_)
+    is_no_op: bool = Field(default=False, exclude_if=not_)
 
     @property
     def is_absent(self) -> bool:

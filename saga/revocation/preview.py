@@ -269,7 +269,7 @@ class _MutableProjectedState:
             self.touched[change.ours] = None
         for mark in (*step.changes, *step.uses, *undo_preview.changes, *undo_preview.uses):
             self.touched[mark] = None
-        if not undo_preview.cells:
+        if not undo_preview.cells and not undo_preview.is_no_op:
             self.touched.update(dict.fromkeys(map(_unpredictable, step.changes)))
 
     def value_of(self, change: ChangedValue) -> str:

@@ -317,24 +317,19 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
 def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> SelectedStep:
     """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name.
 
-    An update that has changed nothing only uses its object, so its undo can't explain a conflict there.
-
     A ``mark`` is a digest that identifies such an object, so that sagas with an object in common are undone in order.
     """
     locked = [short_digest(["lock", name]) for name in step.call.locks]
     returned_ids: list[JsonValue] = list(ids_in(step.result, declared_id_fields(step, tools)))
     created = list(references_in(returned_ids))[:_MOST_REFERENCES]
-    held = (*locked, *created)
-    named = tuple(references_in(step.args))[:_MOST_REFERENCES]
-    changed_nothing = step.snapshot is not None and step.snapshot.changed_nothing
     amount = amount_of(step, tools)
     return SelectedStep(
         no=step.no,
         tool=step.tool,
         call=truncated(f"{step.tool}({in_words(shown_fields(step.args))})", _CALL_BYTES),
         undo=undo,
-        changes=() if changed_nothing else held,
-        uses=(*held, *named) if changed_nothing else named,
+        changes=(*locked, *created),
+        uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
         lock_templates=_lock_templates_of(step, tools),
         captured=amount if amount and tools.named(step.tool).money == "capture" else None,
     )
