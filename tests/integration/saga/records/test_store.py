@@ -260,7 +260,7 @@ async def test_a_search_names_a_record_that_it_cannot_decrypt_and_indexes_it_onc
     assert await names(records, with_keys(usual, other), ACME, "57123") == ["last", "locked", "first"]
     caplog.clear()
     await records.index_words(with_keys(usual))
-    assert "can't find saga" not in caplog.text
+    assert caplog.text == ""
 
 
 def test_a_quantity_does_not_read_as_an_order_number() -> None:
