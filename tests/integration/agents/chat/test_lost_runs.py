@@ -20,7 +20,6 @@ from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
-from temporalio.client import Client
 
 from countermand import Countermand, Principal, read_only
 from countermand.agents.chat.turn_io import TurnInput
@@ -34,16 +33,10 @@ from countermand.saga.history.load import read_report
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
-from tests.integration.agents.chat.test_served_threads import asked, calling, extend, running, thread_of
+from tests.integration.agents.chat.served_runs import asked, calling, extend, give_up, running, thread_of
 from tests.support.own_graphs import Desk, Scripted, chain
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.redis_servers import PATIENT, RedisServer
-
-
-async def give_up(client: Client, saga_id: str) -> None:
-    """End a run as Temporal does with one whose heartbeats are missing. Its worker learns of that later."""
-    ((owner, run),) = await running(client, saga_id)
-    await client.get_async_activity_handle(workflow_id=owner, run_id=None, activity_id=run).fail(TimeoutError())
 
 
 class Gate:

@@ -27,13 +27,10 @@ from langgraph.prebuilt import ToolNode
 from langgraph.store.memory import InMemoryStore
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
-from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, Policy, Principal, compensable
 from countermand.agents.chat.client import SessionClosed
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.workflows.chat_session import ANSWER_MESSAGE
-from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.transaction.run_recorder import read_conversation
 from countermand.cache.connection import RedisConnection
@@ -44,6 +41,7 @@ from countermand.saga.history.load import read_report
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
+from tests.integration.agents.chat.served_runs import asked, extend, running, thread_of
 from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Scripted, chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -57,26 +55,6 @@ class Counting(AgentState[Any]):
 @after_model(state_schema=Counting)
 def count(state: Counting, _runtime: object) -> dict[str, object]:
     return {"secret": state.get("secret", 0) + 1, "shown": f"answer {state.get('secret', 0) + 1}"}
-
-
-def extend(messages: list[Any], writes: Any) -> list[Any]:
-    return [*messages, *(message for write in writes for message in write)]
-
-
-async def running(client: Client, saga_id: str) -> list[tuple[str, str]]:
-    """The workflow and activity ids of a turn's runs that hold a worker. The first is its session's."""
-    workflows = [await describe_workflow(client, each) for each in (saga_id.partition("/")[0], saga_id)]
-    return [
-        (workflow.id, activity.activity_id)
-        for workflow in filter(None, workflows)
-        for activity in workflow.raw_description.pending_activities
-        if activity.activity_type.name in {ANSWER_MESSAGE, RUN_GRAPH}
-    ]
-
-
-async def asked(sagas: Countermand, saga_id: str) -> list[str]:
-    report = await read_report(await sagas.client(), saga_id)
-    return [approval.id for approval in report.approvals] if report else []
 
 
 @pytest.mark.real_temporal
@@ -166,10 +144,6 @@ async def test_an_erasure_without_a_worker_is_refused(sagas: Countermand, desk: 
                 await forget(await sagas.client(), redis, salts, store, user=user)
 
             assert [*store.list(thread_of(user))]
-
-
-def thread_of(session: str) -> Any:
-    return {"configurable": {"thread_id": session}}
 
 
 def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk: Desk) -> None:
@@ -263,13 +237,6 @@ async def test_a_wait_for_an_approval_holds_no_worker(sagas: Countermand, desk: 
     await decide_approval(client, f"{saga_id}:a1", granted=True, by="grace")
 
     assert ((await saying).ending, desk.made) == ("committed", ["flight"])
-
-
-def calling(declared: Any, *args: str) -> Any:
-    def node(_state: MessagesState) -> None:
-        declared(*args)
-
-    return node
 
 
 def calling_together(*calls: str, tools: list[Any]) -> Any:
