@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Runs every example in the package's docstrings, in the application that they share: an agent that books flights."""
 
 import ast

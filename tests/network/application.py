@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownMemberType=false
 """A wrapped graph that places the orders at the same time. Each order's outage begins just before its first write.
 
 Its argument is the pid of the router's namespace. It prints the endings, and when it gave up on each request.

@@ -1,6 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-# ruff: noqa: ANN401 - LangGraph's states and configs are untyped
 """A user in front of a wrapped graph."""
 
 from typing import Any

@@ -4,7 +4,7 @@ import gc
 import os
 
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
-from temporalio.workflow import _Definition  # pyright: ignore[reportPrivateUsage] - what a runner is given
+from temporalio.workflow import _Definition
 
 
 def reduce() -> None:

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
 
 import os

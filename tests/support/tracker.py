@@ -1,4 +1,3 @@
-# ruff: noqa: ANN401 - options are passed on as they are
 """An issue tracker in memory, with the quirks that a real Gitea has shown, and tools that restore its issues."""
 
 import uuid

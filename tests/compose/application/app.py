@@ -1,4 +1,3 @@
-# pyright: basic
 """A user's graph: a message names a city, and gets a flight, a hotel and a car there."""
 
 import json

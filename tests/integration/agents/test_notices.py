@@ -1,5 +1,3 @@
-# LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """What a customer reads after a rollback, and how an application writes that itself."""
 
 import uuid

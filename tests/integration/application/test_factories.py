@@ -55,7 +55,7 @@ async def broken():
 
 @pytest.fixture
 def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]
+    monkeypatch.syspath_prepend(tmp_path)
     file = tmp_path / f"app_{uuid.uuid4().hex}.py"
     file.write_text(APP)
     return file

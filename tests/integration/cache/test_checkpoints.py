@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """The checkpointer of served graphs, on SQLite. The system tier runs LangGraph's suite on PostgreSQL."""
 
 import os

@@ -112,7 +112,7 @@ async def unnoticed(path: Path, is_noticed: Callable[[], Awaitable[bool]]) -> li
     for table, column, statement, values in [*tamperings(path)]:
         with closing(sqlite3.connect(path)) as database, database:
             database.execute("PRAGMA synchronous=OFF")
-            assert database.execute(statement, values).rowcount == 1  # pyright: ignore[reportArgumentType]
+            assert database.execute(statement, values).rowcount == 1
         if not await is_noticed():
             missed.append((table, column))
         shutil.copy(original, path)

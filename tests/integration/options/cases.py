@@ -1,5 +1,3 @@
-# The lambdas in a table of any options have no types.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """For each option, some calls, and what the provider sees only if the option is set."""
 
 import asyncio

@@ -1,6 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false
-# ruff: noqa: ANN401
 """The ways to make a script's calls as a saga.
 
 In the script ``"hold:a, tool:b hold:c"``, a model makes one call, and then two in one message. ``tool`` is the tool

@@ -1,4 +1,3 @@
-# ruff: noqa: ANN401 - a tool of any form
 """One call to the provider, in each form in which users write tools; and the other tools that cases call."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownLambdaType=false
 """Builds a chat around a program: a graph that runs the program for each message, and then waits for the next one."""
 
 import uuid

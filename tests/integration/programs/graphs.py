@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownLambdaType=false
 """Builds the LangGraph graph of a program. Its code has a site for faults before and after each statement.
 
 The code is written once, as coroutines. In a sync program they never suspend, so ``at_once`` can run them.

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """The processes that run a program, and in which its faults strike: the user's own, or a worker."""
 
 import asyncio
@@ -84,11 +82,11 @@ class UserSaver(InMemorySaver):
         return super().list(_of_user(config), **options)
 
     @override
-    def put(self, config: Any, *rest: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - called by position
+    def put(self, config: Any, *rest: Any) -> Any:
         return super().put(_of_user(config), *rest)
 
     @override
-    def put_writes(self, config: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def put_writes(self, config: Any, *rest: Any) -> None:
         super().put_writes(_of_user(config), *rest)
 
 
@@ -110,12 +108,12 @@ class LoggingSaver(UserSaver):
             getattr(self, method)(*arguments)
 
     @override
-    def put(self, config: Any, *rest: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - called by position
+    def put(self, config: Any, *rest: Any) -> Any:
         self.log.append(("put", config, *deepcopy(rest)))
         return super().put(config, *rest)
 
     @override
-    def put_writes(self, config: Any, writes: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def put_writes(self, config: Any, writes: Any, *rest: Any) -> None:
         # LangGraph's ``NodeTimeoutError`` can't be copied, and nothing changes an error.
         errors = {id(value): value for _, value in writes if isinstance(value, BaseException)}
         self.log.append(("put_writes", config, deepcopy(writes, errors), *rest))

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """The user of a program, who sends a request, answers its questions, and resumes it after a crash."""
 
 import asyncio

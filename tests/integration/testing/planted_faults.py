@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - options are passed on as they are
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A small travel agency, and tools for it that each have one wrong declaration, or its repair."""
 
 from collections.abc import Callable

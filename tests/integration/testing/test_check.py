@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - options are passed on as they are
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
 
 import json

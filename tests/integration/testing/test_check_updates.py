@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - options are passed on as they are
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``check`` on the tools of an issue tracker, whose objects other people change too."""
 
 from collections.abc import Callable

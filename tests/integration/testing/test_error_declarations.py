@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - options are passed on as they are
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """``check`` says what a first declaration lacks, and passes once that is declared."""
 
 from collections.abc import Callable

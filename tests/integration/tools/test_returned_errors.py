@@ -1,6 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
-# pyright: reportUnknownMemberType=false
 """A tool that returns its errors never gets a false report from ``success=`` or from an obvious ``refusals=``."""
 
 from collections.abc import Generator

@@ -1,5 +1,3 @@
-# This runs in another environment, with packages that ours lacks.
-# pyright: basic, reportMissingImports=false
 """Charges the shop at a URL through ``langchain-mcp-adapters``, which needs an environment of its own.
 
 Prints the state of each saga and the outcome of its step.

@@ -1,10 +1,9 @@
 """An agent that follows the options of a turn, as the demo's agents do."""
-# ruff: noqa: ANN401 - LangChain's tools, models and graphs are partly untyped
 
 from collections.abc import Sequence
 from typing import Any
 
-from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
+from langchain.agents import create_agent
 
 from countermand import abort_transaction
 from countermand.agents import TurnContext, TurnMiddleware

@@ -22,7 +22,7 @@ ORDER_TOOLS = ("quote_order", "look_up_domain", *POLICY.all_or_none[0], "revoke_
 ORDER_INSTRUCTIONS = f"You take orders for hosted environments.\n{SAGA_RULES}"
 
 
-def one_agent(*names: str, policy: Policy | None = None, of: Toolset = SHARED, **options: Any) -> ChatGraph:  # noqa: ANN401
+def one_agent(*names: str, policy: Policy | None = None, of: Toolset = SHARED, **options: Any) -> ChatGraph:
     """The wrapped graph of an agent with the named tools, for ``SagaEnv.serve``. See ``clerk_with`` for the options."""
     declared: dict[str, Any] = {tool.declaration.name: tool for tool in Toolset(BUILTIN, of).declared}
     chosen = [declared[name] for name in names if name != RUN_PLAN_SCRIPT]

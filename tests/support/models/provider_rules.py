@@ -17,7 +17,7 @@ _MESSAGES = TypeAdapter(list[dict[str, Any]])
 
 
 @cache
-def _client(name: str) -> Any:  # noqa: ANN401 - only private methods show a request
+def _client(name: str) -> Any:
     """On first use, so that only the test processes that need the providers' SDKs import them."""
     return init_chat_model(name, api_key="no-key")
 

@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Every way to make calls, behind one signature. A new entry point joins ``EntryPoints.NAMES``."""
 
 import asyncio

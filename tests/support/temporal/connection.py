@@ -39,7 +39,7 @@ class _Server:
         self,
         *,
         rpc: str,
-        req: Any,  # noqa: ANN401 - a request of any kind
+        req: Any,
         resp_type: type[MessageT],
         timeout: timedelta | None,  # noqa: ASYNC109 - the SDK's name
         **_options: object,

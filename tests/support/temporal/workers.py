@@ -15,7 +15,7 @@ from temporalio.bridge.proto.activity_task import ActivityTask
 from temporalio.bridge.proto.workflow_activation import WorkflowActivation, WorkflowActivationJob
 from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActivity
 from temporalio.bridge.proto.workflow_completion import WorkflowActivationCompletion
-from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # pyright: ignore[reportMissingImports, reportUnknownVariableType]
+from temporalio.bridge.temporal_sdk_bridge import PollShutdownError
 from temporalio.bridge.worker import WorkerConfig
 
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL

@@ -378,7 +378,7 @@ class WorkflowRun:
             self._write("workflow_execution_update_accepted", accepted_request=update.request)
             return
         if response.HasField("completed"):
-            update.outcome = Outcome(success={"payloads": [response.completed]})  # pyright: ignore[reportArgumentType] - protobuf takes a dict
+            update.outcome = Outcome(success={"payloads": [response.completed]})
         else:
             update.outcome = Outcome(failure=response.rejected)
         if update.is_accepted:

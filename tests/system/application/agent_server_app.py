@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """The graphs that ``langgraph dev`` serves. Their provider is a folder: each booking is a file.
 
 A user's message lists the calls to make, as in ``book:/trip/flight wait:/trip/gate``.

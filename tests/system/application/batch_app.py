@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Workers of a batch that kill themselves at random moments. Their provider is a folder: each booking is a file.
 
 ``python -m tests.system.application.batch_app NAME FOLDER KILLS`` replaces each worker that dies.

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Three kinds of agents, whose worker stops at the point that a message names. The provider is a folder.
 
 A message is ``<folder> <point>``. Only a process that runs this module as a program ever stops.

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """An application that kills itself at a given moment. Its provider is a folder: each booking is a file."""
 
 import json

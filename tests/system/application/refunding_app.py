@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Three processes that refund orders, and are killed at random. Requests, refunds and answers are files in a folder."""
 
 import os

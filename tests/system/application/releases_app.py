@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false
 """A trip's application in each of its releases, which ``RELEASE`` chooses. Its provider is the folder ``booked``.
 
 As a program, ``begin`` leaves one saga in each state and waits to be killed; ``finish`` takes them to their ends.
@@ -60,7 +58,7 @@ elif RELEASE == "removed tool":
 elif RELEASE == "changed argument":
 
     @compensable(undo=cancel, refusals=())
-    def book_flight(flight_number: str) -> str:  # pyright: ignore[reportRedeclaration]
+    def book_flight(flight_number: str) -> str:
         """Book a flight."""
         return _make(flight_number)
 
@@ -161,7 +159,7 @@ def finish(graph: Any) -> dict[str, str]:
 
 if __name__ == "__main__":
     second = "stay" if RELEASE == "renamed node" else "hotel"
-    builder = StateGraph(Trip).add_sequence([("flight", flight), (second, hotel)]).add_edge(START, "flight")  # pyright: ignore[reportArgumentType]
+    builder = StateGraph(Trip).add_sequence([("flight", flight), (second, hotel)]).add_edge(START, "flight")
     with SqliteSaver.from_conn_string("threads.db") as saver:
         work = begin if sys.argv[1] == "begin" else finish
         print(json.dumps(work(sagas.wrap(builder.compile(saver)))), flush=True)  # noqa: T201

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """An application that kills itself halfway through a plan script. Each booking is a file."""
 
 import os

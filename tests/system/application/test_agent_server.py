@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Wrapped graphs on a real ``langgraph dev`` with its defaults, driven by its SDK and judged by their provider."""
 
 import asyncio

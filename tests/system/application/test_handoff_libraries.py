@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportMissingTypeStubs=false
 """Graphs of ``langgraph-swarm`` and ``langgraph-supervisor``, whose models make parallel calls, on a real server."""
 
 import asyncio

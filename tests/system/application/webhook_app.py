@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A server that handles the events in its input, and writes how each has ended. Each effect is a file."""
 
 import json

@@ -8,7 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
+from langchain.agents import create_agent
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from countermand import Call, Countermand, KeepOpenMiddleware, SagaRolledBack, ToolRefused, compensable

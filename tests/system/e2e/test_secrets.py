@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Secrets that are seeded into runs on real servers are not found anywhere afterwards (I11)."""
 
 import asyncio

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
+from langchain.agents import create_agent
 from langchain.tools import tool
 
 from countermand import Call, Countermand, Principal, Selection, compensable
@@ -57,7 +57,7 @@ def request_for(order: str) -> str:
 
 
 sagas = Countermand(name="shop")
-graph: Any = create_agent(Obedient(script=[]), [reserve, charge, opening_hours])  # pyright: ignore[reportUnknownVariableType]
+graph: Any = create_agent(Obedient(script=[]), [reserve, charge, opening_hours])
 
 
 async def through_wrap(order: str, user: str | None = None) -> str:

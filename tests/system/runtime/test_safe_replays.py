@@ -57,7 +57,7 @@ class Reminder:
 @workflow.defn(sandboxed=False)
 class UnsandboxedReminder(Reminder):
     @workflow.run
-    async def run(self) -> float:  # pyright: ignore[reportImplicitOverride] - the SDK needs the function itself
+    async def run(self) -> float:
         return await super().run()
 
 
@@ -149,7 +149,7 @@ async def replay_without_plugin(client: Client, handle: WorkflowHandle[Any, Any]
 
 async def wait_for_event(handle: WorkflowHandle[Any, Any], attributes: str) -> None:
     async def has_event() -> bool:
-        return any(event.HasField(attributes) for event in (await handle.fetch_history()).events)  # pyright: ignore[reportArgumentType]
+        return any(event.HasField(attributes) for event in (await handle.fetch_history()).events)
 
     await until(has_event)
 

@@ -64,7 +64,7 @@ def test_the_module_that_holds_an_application_names_it_however_it_is_started(
 ) -> None:
     sagas = Countermand()
     module = ModuleType(module_name)
-    held = sagas if holds == "the object" else sagas.wrap(chain(lambda _state: None))  # pyright: ignore[reportUnknownLambdaType]
+    held = sagas if holds == "the object" else sagas.wrap(chain(lambda _state: None))
     vars(module).update(held=held, __file__=str(app_in(tmp_path, "", "travel")))
     monkeypatch.setitem(sys.modules, module_name, module)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.cli.commands.cluster import _account_to_forget  # pyright: ignore[reportPrivateUsage]
+from countermand.cli.commands.cluster import _account_to_forget
 from countermand.cli.terminal.console import CommandError
 from countermand.servers.access.users import account_of
 from countermand.settings import Settings

@@ -110,7 +110,7 @@ def test_postgresql_takes_every_connection_that_the_services_can_open_during_a_r
     worker, reader = 3, 4
     old_and_new_workers = 2 * COMPOSITION["services"]["worker"]["deploy"]["replicas"]
     pools = {"worker": old_and_new_workers * worker, "web": worker + reader, "mcp": reader}
-    ours = sum(pools.values()) * (pool.size() + pool._max_overflow)  # pyright: ignore[reportPrivateUsage]
+    ours = sum(pools.values()) * (pool.size() + pool._max_overflow)
     # Each of Temporal's four services has pools of its own. These are the defaults of its image.
     environment = SERVICES["temporal"].environment
     temporal = 4 * (int(environment.get("SQL_MAX_CONNS", 20)) + int(environment.get("SQL_VIS_MAX_CONNS", 10)))

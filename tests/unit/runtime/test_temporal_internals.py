@@ -50,7 +50,7 @@ def details_of_example() -> WorkflowInstanceDetails:
             received.append(det)
             return cast("WorkflowInstance", None)
 
-    definition = workflow._Definition.must_from_class(ExampleWorkflow)  # pyright: ignore[reportPrivateUsage]
+    definition = workflow._Definition.must_from_class(ExampleWorkflow)
     Recording().prepare_workflow(definition)
     return received[0]
 

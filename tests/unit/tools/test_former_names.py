@@ -10,7 +10,7 @@ from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.tools import ToolDeclarationError
 
 
-def declare(name: str, formerly: Any = ()) -> DeclaredTool:  # noqa: ANN401 - also invalid ones
+def declare(name: str, formerly: Any = ()) -> DeclaredTool:
     def call(city: str) -> str:
         """Book a trip."""
         return city

@@ -1,5 +1,3 @@
-# The tables of values have lambdas, whose type only a decorator supplies.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A value of the wrong type or range in any option raises at its declaration."""
 
 from datetime import timedelta

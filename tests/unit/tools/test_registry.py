@@ -144,7 +144,7 @@ def test_no_lazy_module_or_proxy_is_woken(run_module: RunModule, monkeypatch: py
         def __getattribute__(self, name: str) -> NoReturn:
             raise AssertionError(name)
 
-    class Lazy(Proxy, ModuleType):  # pyright: ignore[reportUnsafeMultipleInheritance]
+    class Lazy(Proxy, ModuleType):
         pass
 
     assert run_module(WRAP, proxy=Proxy(), proxies=[Proxy()], lazy=Lazy("lazy"))["sagas"].tools

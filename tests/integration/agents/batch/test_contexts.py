@@ -1,6 +1,4 @@
 """The values that a batch's lines give to the graph's context and config."""
-# LangGraph's runtime is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """What the tests of served graphs share: parts of a graph, and views of a turn's run."""
 
 from typing import Any

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Messages succeed, fail, are edited, revoked and delivered again. The provider and a subagent's memory stay right."""
 
 import operator
@@ -125,7 +123,7 @@ async def test_a_conversation_knows_only_the_turns_that_it_builds_on(
 
 
 def test_a_subagent_remembers_a_failed_turn_whose_effect_remains(sagas: Countermand) -> None:
-    desk = Desk(undoable=lambda _: False)  # pyright: ignore[reportUnknownLambdaType]
+    desk = Desk(undoable=lambda _: False)
     with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
         chat = own.chat(own.serve(graph_with_subagent(desk, None), name="desk"))
         chat.say("flight car")

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A served graph's run that Temporal has given up changes nothing, and the next run knows what it has done."""
 
 import asyncio

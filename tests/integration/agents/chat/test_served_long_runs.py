@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A served graph whose saga waits: for the next message, or for a provider."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A conversation with a served graph is that graph's thread, and a turn continues from its checkpoints."""
 
 import asyncio
@@ -194,7 +192,7 @@ def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_
         agent = desk.agent("book:flight", checkpointer=SqliteSaver(connection))
         chat = sagas.chat(sagas.serve(agent, name="travel"))
 
-        chat.say("one"), chat.say("two")  # pyright: ignore[reportUnusedExpression]
+        chat.say("one"), chat.say("two")
 
         messages = agent.get_state(thread_of(chat.session)).values["messages"]
     assert [message.text for message in messages if message.type == "human"] == ["one", "two"]

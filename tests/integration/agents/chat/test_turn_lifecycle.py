@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A turn starts its saga only when it needs one, and an idle conversation has no running workflow."""
 
 import asyncio

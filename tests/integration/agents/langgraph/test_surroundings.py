@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """An agent or a block within something else: a larger graph, a thread pool, a web framework."""
 
 from collections.abc import Generator

@@ -1,5 +1,3 @@
-# LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``approvals="text"``, in a chat that shows an interrupt's value, and resumes it with whatever its user writes."""
 
 import asyncio

@@ -1,6 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
-# pyright: reportUnknownMemberType=false
 """An agent that stops halfway through an ``all_or_none`` group is reminded, unless it has a reason to stop."""
 
 from contextlib import suppress

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """Load changes only latency: runs wait for Temporal, for a lock and for a thread, and no healthy one fails.
 
 ``benchmarks/overload.py`` has the full sizes.
@@ -118,7 +116,7 @@ async def all_permits_taken(sagas: Countermand) -> AsyncGenerator[None]:
 
     A burst would not do: a fast server accepts its requests as quickly as they are made, and then none waits.
     """
-    engine = sagas._running_engine()  # pyright: ignore[reportPrivateUsage]
+    engine = sagas._running_engine()
     permits: list[AdmissionPermit] = []
 
     async def take_all() -> None:

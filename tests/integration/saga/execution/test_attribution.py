@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A call without a key has one effect, and owns no other call's. A shop with equal orders is the judge."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A transient fault ends in a completed order, with each effect once. A real HTTP server is the judge."""
 
 import asyncio

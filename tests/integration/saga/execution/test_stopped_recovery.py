@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A run stops while a call has no answer: it pauses and is resumed, or its rollback needs the call's result."""
 
 import asyncio

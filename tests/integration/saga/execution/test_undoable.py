@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """An undo looks ahead, and hits no later effect. A shop whose orders advance by themselves is the judge."""
 
 import uuid

@@ -1,5 +1,3 @@
-# The lambdas here have no annotations.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 # ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
 """An undo counts once its effect is gone, and a report says how that is known."""
 

@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``once_per`` reuses a result only while its effect exists."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """``once_per``: a business action has its effect once, whichever saga calls its tool."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A local activity leaves no timer that could panic after its worker has stopped, and its attempts still time out."""
 
 import asyncio
@@ -51,7 +49,7 @@ def scheduled(monkeypatch: pytest.MonkeyPatch) -> list[ScheduleLocalActivity]:
     """The local activities that reach the simulated server."""
     monkeypatch.delenv(REAL_TEMPORAL, raising=False)
     commands: list[ScheduleLocalActivity] = []
-    schedule = WorkflowRun._schedule_local_activity  # pyright: ignore[reportPrivateUsage]
+    schedule = WorkflowRun._schedule_local_activity
 
     def record(run: WorkflowRun, command: ScheduleLocalActivity) -> None:
         commands.append(command)

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Limits, approvals and taint hold on every path of a run. Each case once got past them."""
 
 import asyncio
@@ -157,7 +155,7 @@ async def test_a_purchase_counts_until_it_is_known_to_be_gone(
 
 
 async def test_a_shipped_order_can_be_accepted_after_a_later_reservation_was_released(sagas: Countermand) -> None:
-    desk = Desk(price=one_euro, alternatives=[], undoable=lambda _: False)  # pyright: ignore[reportUnknownLambdaType]
+    desk = Desk(price=one_euro, alternatives=[], undoable=lambda _: False)
     policy = Policy(limits=Limits(day=Limit(count=5)))
     async with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as shop:
         with pytest.raises(SagaRolledBack) as stopped:

@@ -178,7 +178,7 @@ async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: C
 
 
 def parcel(name: str, owner: Principal = ADA, *, to: str = "Zoë.Roth@example.com", **changes: object) -> ClosedSaga:
-    saga = booking(name, owner, **changes)  # pyright: ignore[reportArgumentType]
+    saga = booking(name, owner, **changes)
     step = saga.steps[0].changed(args={"to": to, "password": "Sunflower42"}, result={"result": "Order 57123 is placed"})
     return saga.model_copy(update={"steps": (step,)})
 

@@ -80,7 +80,7 @@ class MemoryStore:
 def _merged(old: Any, patch: Any) -> Any:
     if not isinstance(patch, dict):
         return patch
-    changes: Fields = patch  # pyright: ignore[reportUnknownVariableType] - JSON
+    changes: Fields = patch
     merged: Fields = dict(old or {})
     for name, value in changes.items():
         merged[name] = _merged(merged.get(name), value)

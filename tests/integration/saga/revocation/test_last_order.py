@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
+from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
@@ -98,7 +98,7 @@ def test_the_models_tool_does_not_reach_past_the_last_order(desk: Desk, tmp_path
     give = irreversible(approval="never", refusals=())(tool("give")(hand_over))
     ship = compensable(undo=lambda _: False, refusals=())(tool("ship")(hand_over))
     with Countermand(desk.book, give, ship, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
-        agent: Any = create_agent(Obedient(script=()), [desk.book, give, ship, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(Obedient(script=()), [desk.book, give, ship, revoke_transaction])
         chat = sagas.chat(sagas.serve(agent, name="desk"))
         for message in ("book:flight", *later, "revoke_transaction:"):
             chat.say(message)
@@ -110,7 +110,7 @@ def test_the_models_tool_does_not_reach_past_the_order_that_is_kept_open(desk: D
     with Countermand(desk.book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
         agent: Any = create_agent(
             Obedient(script=()), [desk.book, revoke_transaction], middleware=[KeepOpenMiddleware()]
-        )  # pyright: ignore[reportUnknownVariableType]
+        )
         chat = sagas.chat(sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1)), name="desk"))
         for message in ("book:flight", "commit_transaction:", "book:hotel", "revoke_transaction:"):
             chat.say(message)
@@ -140,7 +140,7 @@ def test_a_repeat_stands_for_the_order_whose_result_it_got(
         return what
 
     with Countermand(book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
-        agent: Any = create_agent(Obedient(script=()), [book, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(Obedient(script=()), [book, revoke_transaction])
         served = sagas.serve(agent, name="desk")
         sagas.chat(served).say("book:car")
         chat = sagas.chat(served)
@@ -162,7 +162,7 @@ def test_a_repeat_stands_for_the_order_whose_result_it_got(
 def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk: Desk, tmp_path: Path) -> None:
     name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
     with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:
-        agent: Any = create_agent(Obedient(script=()), [desk.book])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(Obedient(script=()), [desk.book])
         served = sagas.serve(agent, name="desk")
         chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
         terminal = ChatTerminal(runner, chat, None, settings=settings, user="ada", yes=True, as_json=True)
@@ -178,7 +178,7 @@ def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk:
 def test_undo_at_the_terminal_rolls_back_its_users_open_order(desk: Desk, tmp_path: Path) -> None:
     name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
     with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:
-        agent: Any = create_agent(Obedient(script=()), [desk.book], middleware=[KeepOpenMiddleware()])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(Obedient(script=()), [desk.book], middleware=[KeepOpenMiddleware()])
         served = sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1)), name="desk")
         chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
 

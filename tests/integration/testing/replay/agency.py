@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A travel agency of two agents, whose tools run on a worker or in the graph, and whose undo can be broken."""
 
 from dataclasses import dataclass, field
@@ -99,7 +97,7 @@ SCRIPT = (
 )
 
 
-def two_agents(sagas: Countermand, book: BaseTool, reads: tuple[str, ...] = ("transfer_to_*",)) -> Any:  # noqa: ANN401 - a graph
+def two_agents(sagas: Countermand, book: BaseTool, reads: tuple[str, ...] = ("transfer_to_*",)) -> Any:
     """One agent books a flight and hands over; the other books a hotel that refers to the flight's id."""
     model = ScriptedModel(steps=SCRIPT)
     builder = StateGraph(MessagesState)

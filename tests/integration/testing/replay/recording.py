@@ -1,4 +1,3 @@
-# ruff: noqa: ANN401 - graphs and their inputs have no common type
 """Records the runs of graphs as bundles."""
 
 import uuid

@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - graphs and their options have no common type
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A conversation of several messages is one test, and the generated tests catch bugs in tools, undos and routing."""
 
 import asyncio

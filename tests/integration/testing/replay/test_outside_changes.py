@@ -1,4 +1,3 @@
-# ruff: noqa: ANN401 - graphs have no common type
 """A conversation that more than its runs has changed is refused, and any other is recorded and replays."""
 
 import asyncio

@@ -1,6 +1,3 @@
-# ruff: noqa: ANN401 - graphs and their options have no common type
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A recorded saga of a graph is a test: it touches nothing, and fails at the first step that differs."""
 
 from collections.abc import Callable

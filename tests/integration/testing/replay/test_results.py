@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
 """A replay notices a real tool's other result, a changed prompt, and what it can't compare."""
 
 import uuid
@@ -33,7 +31,7 @@ STEPS = (
 )
 
 
-def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book tables.") -> Any:  # noqa: ANN401 - a graph
+def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book tables.") -> Any:
     def quote() -> dict[str, object]:
         """Quote the deposit."""
         return {"price": bugs.get("price", 20)}
@@ -104,7 +102,7 @@ async def test_a_changed_prompt_gives_a_note_and_another_date_does_not(sagas: Co
     assert "the system prompt of the node 'model' has changed" in str(changed)
 
 
-def help_desk(sagas: Countermand, bugs: dict[str, Any], **options: Any) -> Any:  # noqa: ANN401 - a graph
+def help_desk(sagas: Countermand, bugs: dict[str, Any], **options: Any) -> Any:
     @tool
     def page() -> str:
         """Page the staff."""
@@ -159,7 +157,7 @@ async def test_a_second_equal_call_of_an_undeclared_tool_is_noticed(sagas: Count
         replay_bundle(help_desk(sagas, {"pages": 2}), path, recorded=["*", "!route", page])
 
 
-def guarded(sagas: Countermand, ask: Callable[[FakeListChatModel], object]) -> Any:  # noqa: ANN401 - a graph
+def guarded(sagas: Countermand, ask: Callable[[FakeListChatModel], object]) -> Any:
     model = FakeListChatModel(responses=["harmless"])
 
     def guard(state: MessagesState) -> None:  # noqa: ARG001 - LangGraph's name

@@ -1,5 +1,3 @@
-# The lambdas here have no annotations.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """An undo acts for the tenant of its call, or says that it can't."""
 
 import asyncio

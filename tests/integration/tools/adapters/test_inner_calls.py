@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 # ruff: noqa: ARG001, ARG002 - these parameters are part of a declaration
 """A tool's code may call declared reads, and its undo any declared tool. No other inner call is made."""
 

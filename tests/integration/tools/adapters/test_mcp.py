@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Tools of real MCP servers, loaded by ``langchain.mcp``: run and undone in plans, chats and wrapped graphs."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Tools as people write them: the model sees the same as without Countermand, and the undo gets the same result."""
 
 from contextlib import suppress

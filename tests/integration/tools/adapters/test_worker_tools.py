@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A toolset's tools go into a graph as they are, and MCP tools once they are declared."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence

@@ -1,5 +1,3 @@
-# The tables of options have lambdas, whose type only a decorator supplies.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A lock may name a key of a dict, or be a function of its call."""
 
 import json

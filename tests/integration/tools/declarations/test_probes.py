@@ -1,5 +1,3 @@
-# The tables of options have lambdas, whose type only a decorator supplies.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """What a probe's answer shows about a call, and about an effect that is to be revoked."""
 
 import uuid

@@ -1,5 +1,3 @@
-# The tables of options have lambdas, whose type only a decorator supplies.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """When an undo has succeeded, is retried, or is left to a person, and in which context it runs."""
 
 import uuid

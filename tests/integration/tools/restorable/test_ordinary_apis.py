@@ -1,6 +1,3 @@
-# The lambdas here have no annotations.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
-# pyright: reportUnknownMemberType=false
 """The obvious declaration works with the habits of real APIs, and an undo never removes what may be somebody else's."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Plan scripts, and the sandbox, as tools of a user's graph."""
 
 import asyncio

@@ -147,7 +147,7 @@ async def test_a_batch_with_faults_matches_the_ledger(saga_env: DemoEnv, full: b
     ]
     for seed, (operation, kind, how) in enumerate(every, start=1664):
         how.update({"probability": 0.1, "seed": seed} if full else {"times": 1})
-        await world.fault(operation, kind, **how)  # pyright: ignore[reportArgumentType]
+        await world.fault(operation, kind, **how)
     # The world repeats a 500 for as long as it remembers its key, so such a line waits until its deadline.
     env = replace(saga_env, recovery_timeout=timedelta(seconds=3))
     batch = new_batch(env, orders(2_000 if full else 8), model="stub", concurrency=8 if full else 4, lines_per_run=5)

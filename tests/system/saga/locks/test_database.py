@@ -1,5 +1,3 @@
-# LangChain's agents are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Locks and daily limits hold while their database is shared, unavailable, restored or mistaken."""
 
 import asyncio
@@ -80,7 +78,7 @@ def refund(what: str) -> str:
     return what
 
 
-def agent(sagas: Countermand, *script: str) -> Any:  # noqa: ANN401 - a wrapped graph
+def agent(sagas: Countermand, *script: str) -> Any:
     graph: Any = create_agent(Scripted(script=script), [seat, buy, note, refund], checkpointer=InMemorySaver())
     return sagas.wrap(graph, policy=TWO_A_DAY)
 
@@ -90,7 +88,7 @@ async def run(sagas: Countermand, *script: str) -> str:
     return str((await agent(sagas, *script).ainvoke(GO, THREAD))["messages"])
 
 
-async def paused(sagas: Countermand, *script: str) -> Any:  # noqa: ANN401 - a wrapped graph
+async def paused(sagas: Countermand, *script: str) -> Any:
     """An agent that has made its first calls."""
     graph = agent(sagas, *script)
     await graph.ainvoke(GO, THREAD, interrupt_after=["tools"])

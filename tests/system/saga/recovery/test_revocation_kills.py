@@ -50,8 +50,8 @@ class RestartedApplication:
         self._new_process = partial(ProcessPoolExecutor, 1, _SPAWN, initializer=_start, initargs=arguments)
         self._process = self._new_process()
 
-    def __getattr__(self, method: str) -> Any:  # noqa: ANN401 - any method of the application
-        return lambda *args: self._process.submit(_call, method, *args).result()  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType, reportUnknownVariableType]
+    def __getattr__(self, method: str) -> Any:
+        return lambda *args: self._process.submit(_call, method, *args).result()
 
     def confirm(self, job_id: str, tenant: str, fault: Fault | None) -> RevocationReport:
         """After a kill, confirm the job again, as an operator would."""

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """An agent with a bad prompt: it retitles the issue whose number it is sent, on Gitea or else in a database."""
 
 import os

@@ -76,7 +76,7 @@ class Gitea:
         headers = {"Authorization": f"token {os.environ['GITEA_TOKEN']}"}
         self._api = httpx.Client(base_url=f"{os.environ['GITEA_URL']}/api/v1/", headers=headers, timeout=60)
 
-    def _send(self, method: str, path: str, **body: object) -> Any:  # noqa: ANN401 - JSON
+    def _send(self, method: str, path: str, **body: object) -> Any:
         response = self._api.request(method, path, json=body or None).raise_for_status()
         return response.content and response.json()
 

@@ -1,6 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
-# ruff: noqa: ANN401 - for the same reason
 """Which of a served graph's tokens reach its user."""
 
 from collections.abc import Callable

@@ -13,7 +13,7 @@ def test_a_script_has_the_name_by_which_another_process_imports_it(
 ) -> None:
     script = tmp_path / "hotel_desk.py"
     script.write_text("def book(): ...")
-    monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]
+    monkeypatch.syspath_prepend(tmp_path)
     modules = [
         runpy.run_module("hotel_desk"),
         runpy.run_module("hotel_desk", run_name="__main__"),

@@ -117,7 +117,7 @@ def test_every_tool_is_accepted_and_shown_to_models_with_its_original_schema(ser
             "additionalProperties": None,
         }
         json.dumps(shown)
-        assert secret_field(args) is None  # pyright: ignore[reportArgumentType] - a class is hashable
+        assert secret_field(args) is None
 
 
 @pytest.mark.parametrize(("server", "name", "good", "bad", "where"), CASES, ids=[f"{one[0]} {one[1]}" for one in CASES])

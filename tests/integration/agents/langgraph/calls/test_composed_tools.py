@@ -1,5 +1,3 @@
-# The parameters of an undo's lambda have no types.
-# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """Declared tools as parts of other tools: as their undo, their probe, or their code."""
 
 from collections.abc import Callable

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """A read that is not a step still has its timeout and its retries."""
 
 import asyncio

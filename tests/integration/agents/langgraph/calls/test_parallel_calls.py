@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """The calls of one message keep the order that their tools declare, although LangGraph starts them all at once."""
 
 import asyncio

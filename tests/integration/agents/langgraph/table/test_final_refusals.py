@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """A refusal is final once its code has gone on to another effect, so a payment and its fallback never both stay."""
 
 from collections.abc import Callable

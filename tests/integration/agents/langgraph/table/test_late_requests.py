@@ -1,5 +1,3 @@
-# LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """An application does not wait while a saga watches for a late request, and does not repeat the call meanwhile."""
 
 from contextlib import suppress

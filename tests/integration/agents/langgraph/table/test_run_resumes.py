@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false
 """Whatever LangGraph runs again gets the recorded result, and not a second effect."""
 
 import asyncio

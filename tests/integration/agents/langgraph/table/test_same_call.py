@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """What a call consists of besides the model's arguments: its key, its defaults, and the state that it reads."""
 
 from dataclasses import dataclass, field

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Edited messages, regenerated answers and overlapping runs: a thread's branch stays true to the far side."""
 
 import operator
@@ -287,7 +285,7 @@ def test_a_deleted_checkpoint_does_not_make_the_past_another_branch(sagas: Count
 
 def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) -> None:
     users = ["ada"]
-    chat = chat_of(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
+    chat = chat_of(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))
     chat.say("keep:Rome")
     users.append("eve")
     with pytest.raises(CountermandError, match="another principal"):

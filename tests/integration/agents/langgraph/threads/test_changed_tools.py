@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A release renames or adds a tool while a run waits. The run keeps its rules, and commits only with all its calls."""
 
 import asyncio
@@ -78,7 +76,7 @@ class Shop:
 
     def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True, **options: Any) -> Any:
         # A new process would not know the old tool.
-        del name_index._names[self.old]  # pyright: ignore[reportPrivateUsage]
+        del name_index._names[self.old]
         tool = self.payment_tool(self.new, formerly=(self.old,) if is_renamed else ())
         agent = create_agent(says(*answers, "Done."), [self.desk.book, tool], checkpointer=self.saver, **options)
         return self.sagas.wrap(agent, policy=policy)
@@ -155,7 +153,7 @@ def test_a_graph_of_the_users_makes_an_approved_call_under_the_new_name(shop: Sh
         return shop.sagas.wrap(graphs[shape], policy=asking_for(tool.name))
 
     release(shop.payment_tool(shop.old)).invoke(GO, THREAD)
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
     release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(APPROVE, THREAD)
 
     assert shop.paid == ["fare"]
@@ -212,7 +210,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
             tool.invoke(dict.fromkeys(tool.args, "fare"))
             interrupt("Anything else?")
 
-        del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        del name_index._names[shop.old]
         name_index.record(tool.declaration)
         graph = (
             StateGraph(MessagesState)
@@ -245,7 +243,7 @@ def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Sho
     first = release(shop.payment_tool(shop.old))
     first.invoke(GO, THREAD)
     before_payment = next(state.config for state in first.get_state_history(THREAD) if state.next == ("pay",))
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
 
     release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(None, before_payment)
 
@@ -255,7 +253,7 @@ def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Sho
 def test_a_repeated_block_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
     with shop.sagas.transaction(idempotency_key=shop.old):
         shop.payment_tool(shop.old).invoke({"what": "fare"})
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
 
     with shop.sagas.transaction(idempotency_key=shop.old):
         assert shop.payment_tool(shop.new, formerly=(shop.old,)).invoke({"what": "fare"}) == "fare"
@@ -277,7 +275,7 @@ def test_a_call_that_was_not_undone_is_not_made_again_under_the_new_name(shop: S
 
     with pytest.raises(SagaRolledBack):
         release(shop.old).invoke(GO, THREAD)
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
 
     with suppress(SagaRolledBack):
         release(shop.new, formerly=(shop.old,)).invoke(GO, THREAD)
@@ -297,7 +295,7 @@ def priced_payment(shop: Shop, price: object) -> BaseTool:
         shop.paid.append(f"refund {call.result}")
 
     pay.__name__ = shop.old
-    name_index._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
+    name_index._names.pop(shop.old, None)
     tool: Any = compensable(undo=refund, refusals=())(pay)
     return tool
 
@@ -400,7 +398,7 @@ def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has
     shop.sagas.add(namesake)
     release(without_undo(priced_payment(shop, 100))).invoke(GO, THREAD)
     changed = without_undo(shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200))
-    name_index._names.pop(shop.old)  # pyright: ignore[reportPrivateUsage]
+    name_index._names.pop(shop.old)
     for tool in (namesake, changed):
         name_index.record(cast("Any", tool).declaration)
 
@@ -417,7 +415,7 @@ def test_a_tool_node_with_fallbacks_holds_a_run_whose_tool_is_removed(shop: Shop
         return shop.sagas.wrap(chain(ask_for_payment, tools, confirm, checkpointer=shop.saver), on_interrupt="hold")
 
     release(shop.old).invoke(GO, THREAD)
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
 
     with pytest.raises(IncompatibleRelease, match=shop.old):
         release(shop.new).invoke(Command(resume="No."), THREAD)
@@ -461,7 +459,7 @@ def test_a_regenerated_answer_asks_before_it_may_repeat_a_call_of_a_changed_tool
     if change == "default":
         second = release(priced_payment(shop, 200), what="fare", cents=100)
     else:
-        del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        del name_index._names[shop.old]
         second = release(shop.payment_tool(shop.new), what="fare")
 
     assert "__interrupt__" in second.invoke(None, before_answer)
@@ -474,7 +472,7 @@ def test_a_message_for_an_open_saga_is_held_by_a_release_that_lacks_its_tool(sho
         return shop.sagas.wrap(agent, keep_open=timedelta(minutes=1))
 
     release(shop.old).invoke(GO, THREAD)
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
 
     with pytest.raises(IncompatibleRelease, match=shop.old):
         release(shop.new).invoke(GO, THREAD)
@@ -586,7 +584,7 @@ async def test_a_served_message_for_an_open_saga_is_held_by_a_release_that_lacks
 
     chat = shop.sagas.chat(serve(shop.old))
     await chat.asay("go")
-    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]
     serve(shop.new)
     saying = asyncio.create_task(chat.asay("again"))
 

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """Runs that meet on one thread: competing answers, a takeover, and new input after a pivot."""
 
 import threading

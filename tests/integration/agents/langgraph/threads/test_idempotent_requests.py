@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A request with an idempotency key has its effects once, and each delivery gets the outcome of the first."""
 
 import asyncio
@@ -298,7 +296,7 @@ def test_a_repeated_approval_does_not_approve_the_next_call(
 
     graph: Any = StateGraph(MessagesState).add_node(model).add_node("tools", ToolNode([wire]))
     graph.add_edge(START, "model").add_edge("tools", "model")
-    graph.add_conditional_edges("model", lambda state: "tools" if state["messages"][-1].tool_calls else "__end__")  # pyright: ignore[reportUnknownLambdaType]
+    graph.add_conditional_edges("model", lambda state: "tools" if state["messages"][-1].tool_calls else "__end__")
     agent, thread = sagas.wrap(graph.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
     (question,) = agent.invoke(GO, thread)["__interrupt__"]
     answer = (APPROVE, keyed(thread_id="1")) if by == "key" else ({question.id: APPROVE}, thread)
@@ -377,7 +375,7 @@ def test_a_block_with_other_calls_is_an_error(sagas: Countermand, desk: Desk, ca
 def test_a_key_that_could_not_be_honored_is_refused(sagas: Countermand, desk: Desk) -> None:
     agent = desk.agent("book:a", checkpointer=InMemorySaver())
     with pytest.raises(ValueError, match="pass a text"):
-        sagas.wrap(chain(lambda _: None)).invoke(GO, {"configurable": {"idempotency_key": 7}})  # pyright: ignore[reportUnknownLambdaType]
+        sagas.wrap(chain(lambda _: None)).invoke(GO, {"configurable": {"idempotency_key": 7}})
     with pytest.raises(ValueError, match="keep_open"):
         sagas.wrap(agent, keep_open=timedelta(minutes=1)).invoke(GO, keyed(thread_id="1"))
     with pytest.raises(ValueError, match="one idempotency_key"), sagas.transaction():

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A subgraph or an entrypoint with a memory of its own learns of each rollback once, and in its place."""
 
 from contextlib import suppress

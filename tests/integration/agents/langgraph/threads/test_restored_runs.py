@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Threads and conversations whose saga a restore has held."""
 
 from contextlib import closing, suppress

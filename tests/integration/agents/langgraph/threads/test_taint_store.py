@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """The policy judges a call in the same way, whether or not its run was stopped and continued before it."""
 
 import asyncio

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportUnknownVariableType=false
 """The ``@task``s and subgraphs of code that runs again, where a program does not do the same each time.
 
 The generated programs always do, and cover the rest.

@@ -1,5 +1,3 @@
-# LangGraph's graphs are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """An application starts its worker again after a fatal error, and an undo's broken process pool is not fatal."""
 
 import asyncio

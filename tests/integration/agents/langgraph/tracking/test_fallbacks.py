@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """LangGraph's support tutorial gives its ``ToolNode`` a fallback, which also catches interrupts."""
 
 from typing import Any

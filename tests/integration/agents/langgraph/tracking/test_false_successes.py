@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
 """Ordinary uses of LangGraph in which a run could seem complete, or undone, and not be."""
 
 import threading

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """A handoff happens or returns an error, and no result that it drops leads to a second effect."""
 
 from typing import Any

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """The model calls of a user's graph: audit entries, usage, cut answers and summaries."""
 
 from collections.abc import Iterable

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``on_interrupt``: a pause ends a turn and commits, or holds its saga open."""
 
 import threading

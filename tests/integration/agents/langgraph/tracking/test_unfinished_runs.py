@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """A run commits only if it is seen to finish. In each test the flight is booked, and the question is what follows."""
 
 from collections.abc import Callable

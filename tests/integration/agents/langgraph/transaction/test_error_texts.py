@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A customer reads a plain notice with a reference; the text of an exception is for operators."""
 
 import os

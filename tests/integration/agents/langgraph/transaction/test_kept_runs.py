@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``rollback=``: what undoes a run, and how a run is reported that has failed and stays in effect."""
 
 import uuid

@@ -1,5 +1,3 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """A run that was kept, or has stopped after its pivot, stays one saga however often it is resumed."""
 
 import uuid

@@ -1,5 +1,3 @@
-# The lambdas here have no annotations, and LangGraph is partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """Until a declared effect runs, a wrapped graph is the plain one, and needs no server."""
 
 import socket
@@ -74,7 +72,7 @@ def test_the_custom_stream_has_no_events_unless_they_are_asked_for(sagas: Counte
 def test_no_effect_precedes_the_mark_of_its_thread(sagas: Countermand, desk: Desk) -> None:
     class Full(InMemorySaver):
         @override
-        def put(self, config: Any, *rest: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - called by position
+        def put(self, config: Any, *rest: Any) -> Any:
             if config["configurable"]["checkpoint_ns"]:
                 raise OSError("the disk is full")
             return super().put(config, *rest)
