@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterable
 from itertools import groupby
 from random import Random
@@ -14,9 +15,10 @@ from tests.system.crash.holding import Held, NotHeld, begin, check_held, wait_he
 from tests.system.crash.judge import end_state, violations
 from tests.system.crash.testbed import CrashTestbed, elapse
 
-BATCH = 12
-TOGETHER, ALONE = 3, 3
-"""Attempts at a case: first in a batch, then alone, which even a slow machine can hold."""
+FIRST_BATCH = 4
+
+ATTEMPTS_ALONE = 4
+"""How often a case is tried without any other, which even a slow machine can hold."""
 
 BOUND_S = 90.0
 """I10: seconds within which every saga of a batch must end once the faults are removed."""
@@ -47,33 +49,32 @@ async def run_cases(testbed: CrashTestbed, cases: Iterable[Case]) -> AsyncGenera
     Raises:
         AssertionError: A case did not count in any of its attempts.
     """
-    left = list(cases)
-    for attempt in range(TOGETHER + ALONE):
-        missed: list[Case] = []
-        for batch in _batches(left, BATCH if attempt < TOGETHER else 1):
-            counted = await _run_batch(testbed, batch, attempt)
-            missed += [case for case in batch if case not in counted]
+    attempts, alone = Counter[Case](), Counter[Case]()
+    for _, alike in groupby(sorted(cases, key=_kind_of), key=_kind_of):
+        left, size = list(alike), FIRST_BATCH
+        while batch := left[:size]:
+            counted = await _run_batch(testbed, batch, attempts)
             for case, verdict in counted.items():
                 yield case, verdict
-        left = missed
-    if left:
-        raise AssertionError(f"never held: {', '.join(case.name for case in left)}")
+            left = [case for case in left if case not in counted]
+            attempts.update(batch)
+            if len(batch) == 1 and not counted:
+                alone.update(batch)
+                assert alone[batch[0]] < ATTEMPTS_ALONE, f"never held: {batch[0].name}"
+            # All orders of a batch have to arrive within seconds. How many can depends on the machine and its load.
+            size = len(batch) + 1 if len(counted) == len(batch) else max(1, len(batch) // 2)
 
 
-def _batches(cases: list[Case], size: int) -> list[list[Case]]:
-    found: list[list[Case]] = []
-    ordered = sorted(cases, key=lambda case: (case.disruption, case.phase))
-    for _, alike in groupby(ordered, key=lambda case: (case.disruption, case.phase)):
-        mine = list(alike)
-        found += [mine[start : start + size] for start in range(0, len(mine), size)]
-    return found
+def _kind_of(case: Case) -> tuple[str, str, float]:
+    """What the cases of a batch have in common. It lasts as long as its slowest, so those share their wait."""
+    return case.disruption, case.phase, _bound_of(case)
 
 
-async def _run_batch(testbed: CrashTestbed, batch: list[Case], attempt: int) -> dict[Case, Verdict]:
+async def _run_batch(testbed: CrashTestbed, batch: list[Case], attempts: Counter[Case]) -> dict[Case, Verdict]:
     """Run a batch; returns the verdicts of the cases that count."""
     clock = asyncio.get_running_loop().time
     await testbed.world.reset()
-    held = [_new(case, case.seed(attempt)) for case in batch]
+    held = [_new(case, case.seed(attempts[case])) for case in batch]
     await asyncio.gather(*(begin(testbed, one) for one in held))
     await wait_held(testbed, held)
     disrupted = await _disrupt(testbed, held)

@@ -3,10 +3,12 @@
 import asyncio
 import os
 import signal
+import socket
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from temporalio.client import Client
@@ -61,6 +63,9 @@ class CrashTestbed:
         for server in killed:
             assert server.process is not None
             assert await server.process.wait() == -signal.SIGKILL
+        if self.temporal in killed:
+            # The relay into its network has the port, and ends a moment after the server.
+            await until(partial(_is_free, self.to_temporal.upstream))
 
     async def stop_worker(self, seconds: float) -> None:
         """Suspend the worker with SIGSTOP for some seconds."""
@@ -81,6 +86,12 @@ async def elapse(seconds: float) -> None:
         return asyncio.get_running_loop().time() >= end
 
     await until(over, within=timedelta(seconds=seconds + 30))
+
+
+async def _is_free(port: int) -> bool:
+    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
 
 
 def _signal(server: EmbeddedServer, sign: signal.Signals) -> None:
