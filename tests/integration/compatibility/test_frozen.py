@@ -9,6 +9,7 @@ FROZEN = {
     "0.4": "c09d34b08ee33f2d524684691eb0ba1ee047ddcb48c08b27c8d4b62d4f8e27db",
     "0.5": "67fbcab21f5b8fb47c14ba75fff044b70964a15eb1087509b3003ddd12defeb6",
     "0.6": "60b4238c250b94d5d6f6bc7e130cf42fcb2523b26de4c46ebab5164704fa25bc",
+    "0.7": "c439519536cf1b8a9ee80bd61cf73ead322b6ac15b92e324bffada9e1081c31e",
 }
 """The checksum of each release's manifest. A release adds a line, and nobody changes one."""
 
