@@ -195,7 +195,7 @@ freeze: system-programs ## record the stored data and the documented programs of
 	$(BIN)/python -m tests.integration.compatibility.record \
 		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.7))
 
-bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (50 minutes, on an idle machine)
+bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (about an hour, on an idle machine)
 	$(BIN)/python benchmarks/report.py
 
 $(DOCS): requirements/docs.txt $(RUN)

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import socket
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -15,8 +14,8 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.endpoints import ServerEndpoints
-from countermand.runtime.embedded.servers import EmbeddedServer, run_servers
+from countermand.runtime.embedded.endpoints import EmbeddedServerError, ServerEndpoints
+from countermand.runtime.embedded.servers import EmbeddedServer, ServerPorts, run_servers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
@@ -89,7 +88,7 @@ async def elapse(seconds: float) -> None:
 
 
 async def _is_free(port: int) -> bool:
-    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+    with suppress(EmbeddedServerError), ServerPorts(temporal=port).reserved():
         return True
     return False
 
