@@ -19,8 +19,8 @@ import pytest
 
 from countermand.agents.batch.state import BatchSettings
 from tests.compose.stack import TRIP, Stack, eventually
+from tests.support.deployment import ROOT, metrics_of_the_dashboard
 from tests.support.servers.redis_servers import free_port
-from tests.unit.deploy.test_compose import ROOT, metrics_of_the_dashboard
 
 UP = "docker compose up --build --wait"
 RELEASE = shlex.join([sys.executable, str(ROOT / "deploy" / "release.py")])

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from countermand.testing.servers import servers_group, until
 from tests.kubernetes.cluster import Cluster
+from tests.support.deployment import KUBERNETES
 from tests.support.servers.redis_servers import free_port
-from tests.unit.deploy.test_kubernetes import FOLDER
 
 
 @contextmanager
@@ -62,8 +62,8 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         stack.enter_context(etcd)
         stack.enter_context(api_server)
         await until(is_ready)
-        cluster.accepts("apply", "--validate=strict", "--kustomize", FOLDER)
-        cluster.accepts("apply", "--validate=strict", "--filename", FOLDER / "mcp.yaml")
+        cluster.accepts("apply", "--validate=strict", "--kustomize", KUBERNETES)
+        cluster.accepts("apply", "--validate=strict", "--filename", KUBERNETES / "mcp.yaml")
         # In a whole cluster, a controller creates it.
         cluster.accepts("create", "serviceaccount", "default")
         yield cluster

@@ -1,56 +1,34 @@
 """The checkpointer of served graphs, on SQLite. The system tier runs LangGraph's suite on PostgreSQL."""
 
-import os
 import sqlite3
-import uuid
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import override
 
 import pytest
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 
-from countermand import CountermandError
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.sql_checkpointer import (
-    FencingToken,
-    SerializedRow,
-    SqlCheckpointer,
-    checkpoint_row,
-    load_checkpoint,
-)
+from countermand.cache.sql_checkpointer import SqlCheckpointer, checkpoint_row, load_checkpoint
 from countermand.cache.values import CachedCheckpoint
-from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.storage.envelope import UndecodableValue
+from tests.support.checkpointers import (
+    CIPHER,
+    CompactedThread,
+    _idle,
+    assert_compacts,
+    assert_conforms,
+    assert_fences,
+    thread,
+)
 from tests.support.own_graphs import chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
-
-CIPHER = AesGcmCipher([os.urandom(32)])
-
-
-async def assert_conforms(database: str | Path) -> None:
-    @checkpointer_test(name="SqlCheckpointer")
-    async def saver() -> AsyncGenerator[SqlCheckpointer]:
-        with closing(SqlCheckpointer(database, CIPHER)) as opened:
-            yield opened
-
-    report = await validate(saver)
-    assert [failure for result in report.results.values() for failure in result.failures] == []
-    assert report.passed_all_base()
-
-
-def _idle(_state: object) -> None:
-    pass
-
-
-def thread(name: str) -> RunnableConfig:
-    return {"configurable": {"thread_id": name}, "metadata": {"user": "lovelace"}}
 
 
 async def test_it_passes_langgraphs_conformance_suite(tmp_path: Path) -> None:
@@ -91,45 +69,6 @@ async def test_its_checkpoints_pass_that_suite_through_the_redis_cache(tmp_path:
 
     assert [failure for result in report.results.values() for failure in result.failures] == []
     assert report.passed_all_base()
-
-
-class CompactedThread:
-    """A thread whose turns are compacted, each from the checkpoint of any earlier turn."""
-
-    def __init__(self, saver: SqlCheckpointer) -> None:
-        self.saver = saver
-        self.name = uuid.uuid4().hex
-        self.graph = chain(chain(_idle), _idle, checkpointer=saver)
-
-    def turn(self, text: str, after: SerializedRow | None) -> SerializedRow:
-        self.graph.invoke({"messages": [text]}, self._at(after))
-        newest = self.saver.read_row(self.graph.get_state(self._at(None)).config)
-        assert newest is not None
-        self.saver.compact(newest, after)
-        return newest
-
-    def texts_at(self, row: SerializedRow) -> str:
-        return "".join(message.text for message in self.graph.get_state(self._at(row)).values["messages"])
-
-    def _at(self, row: SerializedRow | None) -> RunnableConfig:
-        checkpoint = {"checkpoint_id": row.checkpoint_id} if row else {}
-        return {"configurable": {"thread_id": self.name, "checkpoint_ns": "", **checkpoint}}
-
-
-def assert_compacts(database: str | Path) -> None:
-    with closing(SqlCheckpointer(database, CIPHER)) as saver:
-        chat = CompactedThread(saver)
-        first = chat.turn("a", None)
-        second = chat.turn("b", first)
-        third = chat.turn("c", second)
-        assert len([*saver.list({"configurable": {"thread_id": chat.name}})]) == 3
-
-        edited = chat.turn("B", first)
-        fourth = chat.turn("d", edited)
-        # A worker that was given up during the second turn wakes up.
-        saver.compact(second, first)
-
-        assert [chat.texts_at(row) for row in (first, second, third, edited, fourth)] == ["a", "ab", "abc", "aB", "aBd"]
 
 
 def test_compaction_keeps_the_checkpoint_of_each_turn_on_any_branch(tmp_path: Path) -> None:
@@ -181,32 +120,6 @@ def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) 
         assert [len([*saver.list(thread(name))]) for name in ("ada", "bob")] == [0, 6]
         on_disk = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
         assert {data_key in on_disk for data_key in data_keys} == {False}
-
-
-def assert_fences(database: str | Path) -> None:
-    with closing(SqlCheckpointer(database, CIPHER)) as saver:
-        stalled, successor, next_turn = (saver.with_token(FencingToken("fenced", number)) for number in (1, 2, 3))
-        at = stalled.put(thread("fenced"), empty_checkpoint(), {}, {})
-
-        assert [saver.take_over(FencingToken("fenced", number), replacing=1) for number in (2, 9)] == [True, False]
-        assert saver.highest_token("fenced") == 2
-        with pytest.raises(CountermandError, match="another run has taken over"):
-            stalled.put_writes(at, [("hotel", "Ritz")], "choose")
-        successor.put_writes(at, [("hotel", "Plaza")], "choose")
-        next_turn.put_writes(at, [("nights", 2)], "extend")
-
-        (saved,) = saver.list(thread("fenced"))
-        assert saved.pending_writes == [("choose", "hotel", "Plaza"), ("extend", "nights", 2)]
-
-        saver.add_tombstones(["fenced"])
-        saver.delete_thread("fenced")
-        saver.delete_idle(datetime.now(UTC) - timedelta(days=1))
-        with pytest.raises(CountermandError, match="was erased"):
-            next_turn.put_writes(at, [("hotel", "Plaza")], "choose")
-        with pytest.raises(CountermandError, match="was erased"):
-            saver.derived_from("fenced").put(thread("recording"), empty_checkpoint(), {}, {})
-        saver.delete_idle(datetime.now(UTC) + timedelta(days=1))
-        saver.put(thread("fenced"), empty_checkpoint(), {}, {})
 
 
 def test_a_writer_that_was_replaced_stores_nothing(tmp_path: Path) -> None:

@@ -2,36 +2,22 @@
 
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cyclopts import App
 
 from countermand.agents.models.names import with_absolute_paths
 from countermand.cli import main
+from tests.support.command_names import ALL_COMMANDS
 
-GLOBAL_FLAGS = {"--help", "-h", "--version"}
 ALWAYS_JSON = {("batch", "report"), ("audit", "export"), ("audit", "prove")}
 
 
-def commands(app: App, *path: str) -> Iterator[tuple[str, ...]]:
-    """The words of every command that the help shows, without groups."""
-    names = [name for name in app if name not in GLOBAL_FLAGS and app[name].show]
-    for name in names:
-        yield from commands(app[name], *path, name)
-    if path and not names:
-        yield path
-
-
-ALL = sorted(commands(main.app))
-
-
 def test_all_commands_are_found() -> None:
-    assert {("chat",), ("down",), ("saga", "show"), ("world", "fault", "add"), ("audit", "verify")} <= set(ALL)
+    assert {("chat",), ("down",), ("saga", "show"), ("world", "fault", "add"), ("audit", "verify")} <= set(ALL_COMMANDS)
 
 
-@pytest.mark.parametrize("command", ALL, ids=" ".join)
+@pytest.mark.parametrize("command", ALL_COMMANDS, ids=" ".join)
 def test_every_commands_help_has_json_an_example_and_exit_codes(
     command: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -15,7 +15,7 @@ from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.main import app
 from countermand.cli.terminal.console import ERROR, OPEN, USAGE, exit_code_of
 from countermand.settings import PREFIX
-from tests.integration.test_public_api import PUBLIC
+from tests.support.public_names import PUBLIC
 from tests.support.public_types import GIVEN, OPAQUE, unexported_types
 
 

@@ -13,7 +13,7 @@ from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA, SqlCheckpointe
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, writing
 from countermand.testing import until
-from tests.integration.cache.test_checkpoints import CIPHER, assert_compacts, assert_conforms, assert_fences, thread
+from tests.support.checkpointers import CIPHER, assert_compacts, assert_conforms, assert_fences, thread
 from tests.support.servers.postgres import USER, serve_postgresql
 
 

@@ -11,7 +11,7 @@ from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS
-from tests.system.e2e.test_chat import ORDER, kinds
+from tests.system.e2e.orders import ORDER, kinds
 
 ASKING = ("--graph", f"{Path(__file__).with_name('asking.py')}:desk", "--model", "stub")
 

@@ -26,8 +26,7 @@ from order_desk.testing import WorldUnderTest
 from order_desk.world.control import State
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.sagas.planned_orders import EFFECTS
-
-ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
+from tests.system.e2e.orders import ORDER, kinds
 
 
 def turn_of(ran: CommandResult) -> TurnResult:
@@ -41,10 +40,6 @@ def turn_of(ran: CommandResult) -> TurnResult:
 
 async def order(commands: Commands, *more: str) -> CommandResult:
     return await commands.run("chat", "--yes", "-m", ORDER, "--json", *more)
-
-
-def kinds(state: State) -> list[str]:
-    return sorted(effect.kind for effect in state.standing)
 
 
 def stock(state: State) -> int:

@@ -13,7 +13,7 @@ import pytest
 
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.cli import main
-from tests.integration.cli.test_main import ALL
+from tests.support.command_names import ALL_COMMANDS
 from tests.support.commands import Commands
 
 HOSTILE = "\x1b]0;owned\x07 \x9b31m \u202eevil\u2066 [red]x[/red] :smile:\r\nsecond line"
@@ -109,8 +109,8 @@ async def test_no_command_prints_control_characters_of_untrusted_text(
         assert "Traceback" not in printed
         assert number >= len(shown) or "evil" in printed, (arguments, printed)
 
-    assert {command for command in ALL if any(words[: len(command)] == command for words in commands_run)} == (
-        set(ALL) - WITHOUT_FOREIGN_TEXT
+    assert {command for command in ALL_COMMANDS if any(words[: len(command)] == command for words in commands_run)} == (
+        set(ALL_COMMANDS) - WITHOUT_FOREIGN_TEXT
     )
 
 

@@ -10,7 +10,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.model_server import Provider
 from tests.support.sagas.planned_orders import EFFECTS
-from tests.system.e2e.test_chat import ORDER, kinds
+from tests.system.e2e.orders import ORDER, kinds
 
 
 async def test_a_providers_model_places_an_order_over_the_streaming_api(

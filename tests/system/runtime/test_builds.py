@@ -28,7 +28,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.own_graphs import GO, THREAD, Desk, chain, settings_for
 from tests.support.sagas.versioned_order import PayFirst
 from tests.support.servers.builds import activate, adopt
-from tests.system.runtime.test_upgrades import start, worker
+from tests.system.runtime.versioned_workers import start, worker
 
 
 @dataclass

@@ -7,11 +7,10 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from temporalio.client import Client, WorkflowHandle
+from temporalio.client import Client
 from temporalio.service import RPCError
-from temporalio.worker import Worker
 
-from countermand import SagaReport, SagaState, Selection, TenantScope
+from countermand import SagaState, Selection, TenantScope
 from countermand.operations import NotRevocable
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -32,19 +31,7 @@ from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
 from tests.support.servers.builds import activate
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
-
-
-def worker(client: Client, queue: str, build: str, order: type) -> Worker:
-    return Worker(client, task_queue=queue, workflows=[order], deployment_config=deployment_of(queue, build))
-
-
-async def start(client: Client, queue: str, count: int) -> list[WorkflowHandle[object, SagaReport]]:
-    return [
-        await client.start_workflow(
-            "VersionedOrder", id=f"{queue}-{uuid.uuid4().hex}", task_queue=queue, result_type=SagaReport
-        )
-        for _ in range(count)
-    ]
+from tests.system.runtime.versioned_workers import start, worker
 
 
 async def test_running_sagas_finish_on_their_version_after_an_upgrade(

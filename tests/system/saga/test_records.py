@@ -8,8 +8,8 @@ from sqlalchemy import Engine, create_engine, delete
 from countermand.saga.audit.database import LOG_SCHEMA, LogTables
 from countermand.saga.storage.database import open_database, writing
 from tests.integration.saga.records.test_store import *  # noqa: F403 - the same tests, with another engine
+from tests.support.schemas import assert_migrations_lead_to_the_tables
 from tests.support.servers.postgres import USER, serve_postgresql
-from tests.unit.saga.storage.test_schema import assert_migrations_lead_to_the_tables
 
 
 @pytest.fixture(scope="module")

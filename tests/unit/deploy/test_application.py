@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.deploy.test_compose import COMPOSITION, ROOT
+from tests.support.deployment import COMPOSITION, ROOT
 
 
 @pytest.fixture(autouse=True)

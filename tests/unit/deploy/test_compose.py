@@ -3,7 +3,6 @@
 import json
 import re
 from importlib.resources import files
-from pathlib import Path
 
 import pytest
 import yaml
@@ -13,11 +12,9 @@ from sqlalchemy import QueuePool, make_url
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
-from countermand.saga.model.default_timeouts import EFFECT_TIMEOUT
 from countermand.saga.storage.postgresql import create_postgresql_engine
-from countermand.settings import Settings
+from tests.support.deployment import COMPOSITION, LONGEST_EXIT, ROOT, metrics_of_the_dashboard
 
-ROOT = Path(__file__).parents[3]
 OURS = "${COMPOSE_PROJECT_NAME}:latest"
 
 
@@ -40,13 +37,11 @@ class Service(BaseModel):
     volumes: tuple[str, ...] = ()
 
 
-COMPOSITION = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
 SERVICES = TypeAdapter(dict[str, Service]).validate_python(COMPOSITION["services"])
 JOBS = {"temporal-schema", "temporal-namespace", "setup"}
 DATABASE = "COUNTERMAND_AUDIT_DATABASE"
 SPARE_CONNECTIONS = 15
 """For commands, backups and the superuser."""
-LONGEST_EXIT = 2 * (Settings.model_fields["drain_seconds"].default + EFFECT_TIMEOUT.total_seconds()) + 20
 """The runs of graphs drain first, and then the other calls."""
 
 
@@ -143,11 +138,6 @@ def test_temporal_has_the_settings_of_the_embedded_server() -> None:
 
     assert len(embedded) == len(LOW_LATENCY) / 2
     assert {f"{name}={values[0]['value']}" for name, values in dynamic.items()} >= set(embedded)
-
-
-def metrics_of_the_dashboard(prefix: str) -> set[str]:
-    dashboard = (ROOT / "deploy" / "observe" / "dashboard.json").read_text("utf-8")
-    return {name.removesuffix("_bucket") for name in re.findall(rf"\b{prefix}_\w+", dashboard)}
 
 
 def test_the_dashboard_shows_documented_metrics() -> None:

@@ -11,9 +11,7 @@ from countermand import Countermand
 from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.cli.main import app
 from countermand.saga.model.ids import queue_of_batches
-from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
-
-FOLDER = ROOT / "deploy" / "kubernetes"
+from tests.support.deployment import KUBERNETES, LONGEST_EXIT
 
 
 class Metadata(BaseModel):
@@ -33,8 +31,8 @@ Resource = dict[str, JsonValue]
 
 def resources() -> Iterator[Resource]:
     """The resources that ``kubectl apply -k`` creates, and the optional ones."""
-    for file in [*yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"], "mcp.yaml"]:
-        yield from yaml.safe_load_all((FOLDER / file).read_text("utf-8"))
+    for file in [*yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text("utf-8"))["resources"], "mcp.yaml"]:
+        yield from yaml.safe_load_all((KUBERNETES / file).read_text("utf-8"))
 
 
 def commands(value: JsonValue) -> Iterator[list[str]]:
@@ -69,21 +67,21 @@ def test_the_containers_run_commands_that_exist() -> None:
 
 @pytest.mark.parametrize("file", ["web.yaml", "worker.yaml"])
 def test_a_worker_has_time_to_drain(file: str) -> None:
-    deployment = next(yaml.safe_load_all((FOLDER / file).read_text("utf-8")))
+    deployment = next(yaml.safe_load_all((KUBERNETES / file).read_text("utf-8")))
 
     assert deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= LONGEST_EXIT
 
 
 @pytest.mark.parametrize("file", ["web.yaml", "worker.yaml"])
 def test_whoever_writes_to_the_database_can_keep_a_watermark(file: str) -> None:
-    deployment = next(yaml.safe_load_all((FOLDER / file).read_text("utf-8")))
+    deployment = next(yaml.safe_load_all((KUBERNETES / file).read_text("utf-8")))
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
 
     assert {"name": "state", "mountPath": "/var/lib/countermand"} in container["volumeMounts"]
 
 
 def test_workers_scale_on_every_queue_that_they_serve() -> None:
-    scaling = yaml.safe_load((FOLDER / "scaling.yaml").read_text("utf-8"))
+    scaling = yaml.safe_load((KUBERNETES / "scaling.yaml").read_text("utf-8"))
     triggers = TypeAdapter(list[Trigger]).validate_python(scaling["spec"]["triggers"])
 
     chats = Countermand(name="shop").task_queue.removesuffix("-test")

@@ -12,9 +12,9 @@ from countermand import AccessDenied, Countermand, KeepOpenMiddleware, Principal
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
-from tests.integration.agents.langgraph.transaction.test_long_runs import Bank
 from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Obedient
+from tests.support.providers.pending_transfers import Bank
 from tests.support.providers.slow_bank import awaited
 
 

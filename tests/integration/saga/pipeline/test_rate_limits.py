@@ -11,8 +11,8 @@ from temporalio.client import Client
 from countermand import Countermand, SagaRolledBack, SagaState, compensable, read_only
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
-from tests.integration.agents.langgraph.calls.test_composed_tools import UNDOS, roll_back
 from tests.integration.cache.conftest import valkey
+from tests.support.composed_undos import UNDOS, roll_back
 from tests.support.own_graphs import Desk, settings_for, simulated_settings
 from tests.support.servers.redis_servers import RedisServer
 

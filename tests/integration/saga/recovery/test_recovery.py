@@ -2,36 +2,18 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from temporalio.client import WorkflowFailureError, WorkflowHandle
+from temporalio.client import WorkflowFailureError
 
 from countermand import SagaReport, SagaState
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
-from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
-from tests.support.sagas.segments import newest_segment, rolled_back
-
-Handle = WorkflowHandle[PlannedSaga, SagaReport]
-
-
-async def terminated_at(env: DemoEnv, operation: str, *, effect: str = "before") -> Handle:
-    """An order whose workflow was terminated while it waited for a hanging operation."""
-    fault = await env.world.fault(operation, "hang", effect=effect)
-    handle = await env.start_plan(*ORDER_PLAN)
-    await until(lambda: env.world.fired(fault))
-    await handle.terminate("by mistake")
-    with pytest.raises(WorkflowFailureError):
-        await handle.result()
-    await env.world.clear_faults()
-    return handle
-
-
-async def recovered(env: DemoEnv, saga_id: str) -> SagaReport:
-    return await rolled_back(env.client, saga_id)
+from tests.support.sagas.segments import newest_segment
+from tests.support.sagas.terminations import recovered, terminated_at
 
 
 @pytest.mark.sampled(every=3)

@@ -4,8 +4,6 @@ import asyncio
 import runpy
 import uuid
 from contextlib import closing
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -21,7 +19,6 @@ from langgraph.runtime import get_runtime
 from langgraph.types import Command, interrupt
 
 from countermand import (
-    Call,
     Countermand,
     CountermandError,
     Policy,
@@ -37,56 +34,9 @@ from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.testing import InjectedFault, ScriptedModel, ScriptStep, check, until, writes_in
 from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
+from tests.integration.testing.replay.applications import Hotel, Model, Shop
 from tests.integration.testing.replay.recording import ALL, THREAD, recorded, saved
-from tests.integration.testing.replay.test_replay import Model, Shop
-from tests.support.declarations import RAISES
 from tests.support.own_graphs import chain
-
-
-@dataclass
-class Hotel:
-    """Each of its bugs leaves the tools' results as they were."""
-
-    bug: str = ""
-    rooms: int = 9
-    rows: dict[str, tuple[str, int, str]] = field(default_factory=dict[str, tuple[str, int, str]])
-    made: list[str] = field(default_factory=list[str])
-
-    def state(self) -> object:
-        return {"rooms": self.rooms, "rows": self.rows}
-
-    def booking(self, **declared: Any) -> Any:
-        def cancel(call: Call[str]) -> None:
-            keeps_suite = self.bug == "an early undo does nothing" and call.args["item"] == "suite"
-            if not keeps_suite and self.rows.pop(call.result, None):
-                self.rooms += 2 if self.bug == "takes two rooms" else 1
-
-        @compensable(undo=cancel, **RAISES | declared)
-        def book(item: str) -> str:
-            if item == "attic":
-                raise ToolRefused("sold out")
-            self.made.append(item)
-            reference = str(uuid.uuid4())
-            if self.bug != "forgets to save":
-                self.rooms -= 2 if self.bug == "takes two rooms" else 1
-                price = 81 if self.bug == "saves another price" else 80
-                self.rows[reference] = (item, price, datetime.now(UTC).isoformat())
-            return reference
-
-        return book
-
-    def agent(self, *middleware: Any, **declared: Any) -> Any:
-        def greet(item: str) -> str:
-            """Greet."""
-            return item
-
-        tools = [greet] if self.bug == "loses its tool" else [greet, self.booking(**declared)]
-        agent = create_agent(Model(shop=Shop()), tools, middleware=middleware)
-        builder: Any = StateGraph(MessagesState)
-        builder.add_node("desk", agent).add_node("complaints", agent)
-        return builder.add_edge(START, "complaints" if self.bug == "routes wrongly" else "desk").compile(
-            InMemorySaver()
-        )
 
 
 def run_generated_tests(graph: Any, path: Path, hotel: Hotel) -> None:

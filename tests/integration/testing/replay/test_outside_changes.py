@@ -18,9 +18,8 @@ from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.model.access import TenantScope
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.agents.chat.served_runs import give_up
+from tests.integration.testing.replay.applications import Hotel, Model, Shop
 from tests.integration.testing.replay.recording import THREAD, recorded, saved
-from tests.integration.testing.replay.test_conversations import Hotel
-from tests.integration.testing.replay.test_replay import Model, Shop
 from tests.support.own_graphs import chain
 from tests.support.sagas.segments import rolled_back
 

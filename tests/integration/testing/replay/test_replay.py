@@ -2,16 +2,13 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from langchain.agents import create_agent
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
-from langchain_core.tools import BaseTool, ToolException, tool
+from langchain_core.tools import ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
@@ -19,25 +16,11 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from temporalio.client import Client
 
-from countermand import (
-    Call,
-    Countermand,
-    CountermandError,
-    Limit,
-    Limits,
-    Money,
-    Policy,
-    compensable,
-    irreversible,
-    read_only,
-)
-from countermand.testing import OfflineModel
+from countermand import Countermand, CountermandError, Limit, Limits, Money, Policy, compensable
 from countermand.testing.replay.run import replay_bundle
+from tests.integration.testing.replay.applications import KEY, Model, Shop
 from tests.integration.testing.replay.recording import ALL, recorded, saved
 from tests.support.own_graphs import settings_for
-
-KEY = "sk-live_abcdefghijklmnop1234"
-
 
 LOOKED_UP: list[str] = []
 
@@ -47,70 +30,6 @@ def look_up(item: str) -> str:
     """An undeclared tool at the top level of a module."""
     LOOKED_UP.append(item)
     return item
-
-
-class SoldOut(Exception):
-    def __init__(self, item: str, *, left: int) -> None:
-        super().__init__(f"{left} of {item}")
-
-
-@dataclass
-class Shop:
-    """Its log has every call of a model, a tool or an undo."""
-
-    log: list[str] = field(default_factory=list[str])
-    numbers: count[int] = field(default_factory=lambda: count(41))
-
-    def tools(self, refusals: tuple[type[Exception], ...] = (SoldOut,)) -> list[BaseTool]:
-        @tool
-        def search(item: str) -> str:
-            """Search."""
-            self.log.append("search")
-            return f"found {item}; api_key={KEY}; db_pass=letmein; cookie: session=letmein"
-
-        @read_only
-        async def quote(item: str) -> tuple[str, int]:
-            self.log.append("quote")
-            return item, 100
-
-        def price(_call: Call) -> Money:
-            self.log.append("price")
-            return Money(amount=100, currency="eur")
-
-        def cancel(call: Call[dict[str, int]]) -> None:
-            self.log.append(f"undo {call.result['id']}")
-
-        @compensable(undo=cancel, refusals=refusals, price=price, alternatives=[])
-        def book(item: str) -> dict[str, int]:
-            self.log.append(f"book {item}")
-            if item == "car":
-                raise SoldOut(item, left=0)
-            return {"id": next(self.numbers)}
-
-        @irreversible(outbox=True, price="free")
-        def mail(item: str) -> None:
-            self.log.append(f"mail {item}")
-
-        return [search, quote, book, mail]
-
-
-class Model(OfflineModel):
-    """Makes the calls of the last message, as in ``book:flight+book:hotel mail:last``; ``last`` is the last result."""
-
-    shop: Any
-
-    def answer(self, messages: list[BaseMessage]) -> AIMessage:
-        self.shop.log.append("model")
-        asked = max(place for place, message in enumerate(messages) if message.type == "human")
-        done = sum(message.type == "ai" for message in messages[asked:])
-        calls = [
-            call.split(":") for group in messages[asked].text.split()[done : done + 1] for call in group.split("+")
-        ]
-        last = messages[-1].text if isinstance(messages[-1], ToolMessage) else ""
-        made = [{"name": name, "args": {"item": item.replace("last", last)}} for name, item in calls]
-        return AIMessage(
-            "Done." * (not calls), tool_calls=[c | {"id": f"{len(messages)}-{n}"} for n, c in enumerate(made)]
-        )
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from countermand import Call, Countermand, SagaRolledBack, compensable, restorab
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.testing import CheckFailed, InjectedFault, check
 from countermand.tools.adapters.saga_tool import SagaTool
-from tests.integration.tools.restorable.test_restorable import conflicts, rolled_back
+from tests.integration.tools.restorable.rollbacks import conflicts, rolled_back
 from tests.support.own_graphs import GO, Desk
 from tests.support.tracker import PROMPT
 

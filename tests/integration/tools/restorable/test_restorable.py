@@ -3,9 +3,7 @@
 import asyncio
 import threading
 import uuid
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
@@ -30,6 +28,7 @@ from countermand import (
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.tools import ToolDeclarationError, call_tool
+from tests.integration.tools.restorable.rollbacks import conflicts, rolled_back
 from tests.support.mcp.shop import load_tools
 from tests.support.own_graphs import GO, THREAD, asks, says
 from tests.support.tracker import PROMPT, Issue, Tracker, only
@@ -38,22 +37,6 @@ from tests.support.tracker import PROMPT, Issue, Tracker, only
 @pytest.fixture
 def tracker() -> Tracker:
     return Tracker()
-
-
-def rolled_back(sagas: Countermand, *steps: Callable[[], object]) -> SagaReport:
-    """Run the steps in a transaction that then fails, and wait for its rollback."""
-    with suppress(SagaRolledBack), sagas.transaction() as saga:
-        for step in steps:
-            step()
-        raise LookupError
-    while (report := sagas.report(saga.id)).state == "compensating":
-        continue
-    return report
-
-
-def conflicts(report: SagaReport) -> list[tuple[object, ...]]:
-    found = [each for left in report.residuals if left.conflict for each in left.conflict.differences]
-    return [(each.name, each.old, each.ours, each.current) for each in found]
 
 
 def lose_the_answer() -> None:

@@ -15,7 +15,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.segments import segment_ended
-from tests.system.agents.batch.test_workflow import captured_by_saga, new_batch, orders
+from tests.system.agents.batch.demo_batches import captured_by_saga, new_batch, orders
 
 
 @pytest.fixture

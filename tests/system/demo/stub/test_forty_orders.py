@@ -6,8 +6,8 @@ import re
 from order_desk.inventory import QuoteOrder
 from order_desk.world.control import State
 from tests.support.keys import is_of_saga
+from tests.support.models.worded_orders import IN_TURNS, ONE_SENTENCE
 from tests.support.sagas.env import DemoEnv
-from tests.unit.demo.stub.test_orders import IN_TURNS, ONE_SENTENCE
 
 FORTY = [*(((text,), expected) for text, expected in ONE_SENTENCE[:25]), *IN_TURNS[:15]]
 MAX_CONCURRENT = 5

@@ -19,7 +19,7 @@ from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.log import LOG_FILE
 from countermand.testing.servers import until
 from tests.support.commands import Commands, Running, alive
-from tests.unit.saga.storage.test_schema import create_with_version
+from tests.support.schemas import create_with_version
 
 
 @pytest.mark.parametrize("command", [("up",), ("saga", "list")])

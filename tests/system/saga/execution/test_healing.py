@@ -11,19 +11,7 @@ from temporalio import activity
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
-from countermand import (
-    Call,
-    FrozenModel,
-    Pending,
-    SagaState,
-    StepContext,
-    ToolRefused,
-    Toolset,
-    ToolUnavailable,
-    UndoResult,
-    compensable,
-    irreversible,
-)
+from countermand import Call, SagaState, StepContext, Toolset, ToolUnavailable, irreversible
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaOptions
@@ -39,46 +27,12 @@ from tests.support.contexts import settled_context
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
+from tests.support.providers.bank_with_outage import TRANSFER, Bank
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.segments import newest_segment, segment_ended
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook
-
-
-class Entry(FrozenModel):
-    account: str
-
-
-TRANSFER = [PlannedStep(tool="post", args={"account": account}) for account in ("debit", "credit", "closed")]
-
-
-class Bank:
-    """It can't reverse a credit for as long as its outage lasts, by Temporal's clock."""
-
-    def __init__(self, outage: timedelta) -> None:
-        self.outage, self.reversed = outage, list[str]()
-        self.pending_debit = False
-        self._down_since: datetime | None = None
-
-        async def reverse(call: Call) -> UndoResult | Pending:
-            now = activity.info().scheduled_time
-            self._down_since = self._down_since or now
-            if call.args["account"] == "credit" and now - self._down_since < self.outage:
-                raise ToolUnavailable("down for customer Ada")
-            if call.args["account"] == "debit" and self.pending_debit:
-                return Pending(reference="r1", deadline=timedelta(days=1))
-            self.reversed.append(call.args["account"])
-            return UndoResult(effective=True)
-
-        @compensable(undo=reverse)
-        async def post(account: str) -> Entry:
-            """Post an entry."""
-            if account == "closed":
-                raise ToolRefused("the account is closed")
-            return Entry(account=account)
-
-        self.tools = Toolset(post)
 
 
 @asynccontextmanager

@@ -13,13 +13,13 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
-from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.plans import Plan, execute_plan
+from tests.support.providers.bank_with_outage import TRANSFER, Bank
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
 from tests.support.sagas.segments import rolled_back
+from tests.support.sagas.terminations import recovered, terminated_at
 from tests.support.served_tools import served
-from tests.system.saga.execution.test_healing import TRANSFER, Bank
 
 
 async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoEnv) -> None:

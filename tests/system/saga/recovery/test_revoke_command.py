@@ -9,8 +9,8 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand import Countermand
-from tests.integration.saga.revocation.test_later_sagas import Shop
 from tests.support.own_graphs import settings_for
+from tests.support.providers.dependent_orders import Shop
 
 
 async def test_the_command_names_the_later_saga_and_undoes_nothing(temporal_local: Client, tmp_path: Path) -> None:

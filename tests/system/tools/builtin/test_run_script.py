@@ -9,13 +9,13 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.ownership import owned_ids
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
-from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER
 from tests.support.models.chat_orders import BYE, TEXT, calls
 from tests.support.models.desks import one_agent
 from tests.support.programs import BUBBLEWRAP
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
+from tests.support.script_calls import CALL, PROPOSES_AN_ORDER
 from tests.support.served_tools import served
 
 SCRIPTING_DESK = one_agent("quote_order", "reserve_stock", "authorize_payment", "run_script", "run_plan_script")

@@ -13,6 +13,7 @@ import pytest
 from countermand.tools.sandbox import bwrap
 from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits, SandboxResult
 from tests.support.programs import BUBBLEWRAP
+from tests.system.tools.sandbox.scripts import ATTEMPTS, FORKS
 
 LIMITS = SandboxLimits()
 
@@ -41,17 +42,6 @@ async def test_a_job_returns_its_exit_code_its_text_and_the_files_that_it_change
         backend="bwrap",
         isolation_level="shared-kernel",
     )
-
-
-ATTEMPTS = """
-import os, socket, subprocess
-for attempt in {attempts!r}:
-    try:
-        exec(attempt)
-        print("succeeded")
-    except (OSError, subprocess.CalledProcessError) as error:
-        print(type(error).__name__)
-"""
 
 
 @pytest.mark.gate
@@ -105,17 +95,6 @@ async def test_a_script_gets_neither_the_environment_nor_open_files(monkeypatch:
     assert "STRIPE" not in result.stdout
     opened = {line.split(" -> ")[1].partition(":")[0] for line in result.stdout.splitlines() if " -> " in line}
     assert {name for name in opened if not name.startswith("/proc/")} == {"pipe", "/dev/null", "anon_inode"}
-
-
-FORKS = """
-made = 0
-try:
-    while True:
-        if os.fork() == 0: time.sleep(60)
-        made += 1
-except OSError:
-    print(made)
-"""
 
 
 def processes_with(mark: str) -> list[str]:

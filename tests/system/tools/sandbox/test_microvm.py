@@ -5,7 +5,7 @@ import pytest
 from countermand.tools.sandbox import microvm
 from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits, SandboxResult
 from tests.support.programs import BUSYBOX, KERNEL, QEMU
-from tests.system.tools.sandbox.test_bwrap import ATTEMPTS, FORKS
+from tests.system.tools.sandbox.scripts import ATTEMPTS, FORKS
 
 LIMITS = SandboxLimits(seconds=30, cpu_seconds=30)
 

@@ -5,15 +5,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
-from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine
+from sqlalchemy import Column, Integer, MetaData, Table, Text
 
 from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA
 from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, truncate_journal
 from countermand.saga.storage.schema import UNFINISHED, VersionedSchema
+from tests.support.schemas import assert_migrations_lead_to_the_tables, create_with_version
 
 FIRST = 'revision = "5"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
 SECOND = """
@@ -42,25 +41,6 @@ def orders(folder: Path, version: int) -> VersionedSchema:
 def execute(path: Path, statement: str) -> list[object]:
     with closing(sqlite3.connect(path)) as database, database:
         return database.execute(statement).fetchall()
-
-
-def create_with_version(path: Path, schema: VersionedSchema, version: int | str) -> None:
-    engine = open_database(path, schema, create=True)
-    with engine.begin() as connection:
-        connection.execute(schema.version_table.update().values(version_num=str(version)))
-    engine.dispose()
-
-
-def assert_migrations_lead_to_the_tables(url: str) -> None:
-    engine = create_engine(url)
-    with engine.begin() as connection:
-        for schema in (LOG_SCHEMA, SALT_SCHEMA, CHECKPOINT_SCHEMA):
-            schema.migrate(connection)
-            schema.check(connection)
-            context = MigrationContext.configure(connection, opts={"version_table": schema.version_table.name})
-            assert compare_metadata(context, schema.tables) == []
-            schema.tables.drop_all(connection)
-    engine.dispose()
 
 
 def test_the_migrations_lead_to_the_tables_in_the_code() -> None:

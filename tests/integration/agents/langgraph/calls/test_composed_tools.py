@@ -7,7 +7,8 @@ import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 
-from countermand import Call, Countermand, Failed, SagaRolledBack, SagaState, ToolRefused, compensable, read_only
+from countermand import Call, Countermand, Failed, SagaState, ToolRefused, compensable, read_only
+from tests.support.composed_undos import UNDOS, roll_back
 from tests.support.own_graphs import GO, Desk
 
 
@@ -20,11 +21,6 @@ REFUSALS: dict[str, Callable[[], object]] = {
     "handled exception": raise_refusal,
     "message": lambda: ToolMessage("That slot is taken.", tool_call_id="1", status="error"),
     "failed": lambda: Failed(reason="That slot is taken."),
-}
-UNDOS: dict[str, Callable[[Any], Any]] = {
-    "call": lambda book: lambda call: book(call.args["who"]),
-    "invoke": lambda book: lambda call: book.invoke({"who": call.args["who"]}),
-    "ainvoke": lambda book: lambda call: book.ainvoke({"who": call.args["who"]}),
 }
 
 
@@ -51,18 +47,6 @@ class Calendar:
             return f"Cancelled for {who}."
 
         self.cancel = cancel
-
-
-def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaState:
-    def run() -> None:
-        with sagas.transaction():
-            for call in calls:
-                call()
-            raise LookupError
-
-    with pytest.raises(SagaRolledBack) as rolled_back:
-        run()
-    return rolled_back.value.report.state
 
 
 @pytest.mark.parametrize("undo", UNDOS)
