@@ -30,6 +30,7 @@ from countermand.saga.model.errors import (
     ClassifiedFault,
     FaultKind,
     PartlyDone,
+    PerhapsPartlyDone,
     PresumedRefusal,
     RequestFailed,
     ReturnedRefusal,
@@ -42,6 +43,7 @@ from countermand.saga.model.exception_formatting import as_one_line, for_develop
 from countermand.saga.model.pending import Failed, StillPending
 from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
+from countermand.saga.pipeline.inner_calls import is_of_inner_call
 from countermand.tools.call import Call
 from countermand.tools.callbacks import call_function, call_undo_function
 from countermand.tools.matches import Matches
@@ -61,6 +63,8 @@ AsyncCallback = Callable[[Call], Awaitable[object]]
 _ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
 
 _ADVISE_NO_ZERO = "it returned 0: return None for no effect, or ProbeResult(ProbeAnswer.LANDED, 0) for that result"
+
+_ADVISE_OWN_REFUSAL = "an inner call has raised this: if nothing happened before, catch it, and raise ToolRefused"
 
 _WRONG_SHAPE = (AttributeError, LookupError, TypeError)
 """What a function raises for a value that it was not written for."""
@@ -185,7 +189,8 @@ class OutcomeClassifier:
         for response in responses:
             if response is False and effect_is_known:
                 # False may mean "failed" or "nothing to undo". The call has had an effect, so assume the worse.
-                advice = "if there was nothing to undo, return UndoResult(effective=False)"
+                # That holds within a pair too: Django's ``(row, created)`` looks like ``(refund(), release())``.
+                advice = "return None for a success, or UndoResult(effective=False) if there was nothing to undo"
                 raise ToolRefused(for_developer("the undo returned False", advice))
             if inspect.iscoroutine(response):
                 response.close()
@@ -249,11 +254,18 @@ class OutcomeClassifier:
 
         ``already_handled`` is the ``sys.exception()`` from before the attempt.
         """
+        rules = replace(self.error_rules(already_handled, saga_id), is_resend=call.is_resend)
+        meaning = self._meaning_of(error, call, rules)
+        if isinstance(meaning, ToolRefused) and not rules.is_read and is_of_inner_call(rules.unwrap(error)):
+            # Say the tool has placed an order, and then looks it up with a declared read, which finds none yet.
+            return PerhapsPartlyDone(for_developer(str(meaning), _ADVISE_OWN_REFUSAL))
+        return meaning
+
+    def _meaning_of(self, error: BaseException, call: Call, rules: ToolErrorClassifier) -> ToolError:
         if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
             return error
         if isinstance(error, ToolDeclarationError):
             return ClassifiedFault(f"ToolDeclarationError: {error}", FaultKind.PERMANENT)
-        rules = replace(self.error_rules(already_handled, saga_id), is_resend=call.is_resend)
         tool_error = self._classified_by_tool(error, call, rules) or rules.judge(error)
         if isinstance(tool_error, PartlyDone) and tool_error.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.

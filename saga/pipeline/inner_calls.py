@@ -4,11 +4,13 @@ Say ``move`` calls ``book``. If both were steps, a rollback would undo the booki
 would escape its limits, locks and key. So the call of ``book`` is refused, and that fails the saga.
 
 A call may read. The saga is waiting for that call, and can't ask or count in the middle of it. So it sends its policy
-with each attempt, and an inner read is made only if no rule needs the saga.
+with each attempt, and an inner read is made only if no rule needs the saga. If the read fails, its error says nothing
+about what the outer code has done before, and so is never a refusal of the outer call.
 
 An undo may call any declared tool, such as the agent's own ``cancel_booking``. No policy may hold it up.
 """
 
+import sys
 import uuid
 from collections import Counter
 from collections.abc import Generator
@@ -18,17 +20,12 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from countermand.saga.model.activity_inputs import InnerCallRules, InnerVerdict
-from countermand.saga.model.errors import PartlyDone, PerhapsPartlyDone, ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import PartlyDone, PerhapsPartlyDone, ToolDeclarationError
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import EffectKind, StepContext
-from countermand.saga.pipeline.http_and_network_errors import classify
-
-
-class InvalidInnerCall(ToolRefused):
-    """A tool's code has called a declared tool with invalid arguments."""
-
+from countermand.saga.pipeline.http_and_network_errors import causes, classify
 
 inner_keys: ContextVar[set[str] | None] = ContextVar("inner_keys", default=None)
 """Collects the keys of the calls that the running undo makes. Unlike a step's key, they don't lead to their saga."""
@@ -70,11 +67,17 @@ outer_attempt: ContextVar[OuterAttempt | None] = ContextVar("outer_attempt", def
 
 @dataclass
 class OuterCall(OuterAttempt):
-    """An attempt at a step's call. ``verdicts`` has the inner call that was refused, if any."""
+    """An attempt at a step's call.
+
+    Attributes:
+        verdicts: The inner call that was refused, if any.
+        inner_errors: What its inner calls have raised, and the causes of that.
+    """
 
     tool: ToolSpec
     rules: InnerCallRules
     verdicts: list[InnerVerdict] = field(default_factory=list[InnerVerdict], init=False)
+    inner_errors: list[BaseException] = field(default_factory=list[BaseException], init=False)
     _has_read_untrusted: bool = field(default=False, init=False)
     _has_read: bool = field(default=False, init=False)
 
@@ -128,8 +131,7 @@ class OuterCall(OuterAttempt):
             raise
         except Exception as error:
             # No retry can correct a declaration. But a request without a response still has to be watched for.
-            is_forbidden = bool(self.verdicts) and not classify(error).is_transient
-            if is_forbidden or isinstance(error, InvalidInnerCall):
+            if self.verdicts and not classify(error).is_transient:
                 raise PerhapsPartlyDone(str(error)) from error
             raise
         finally:
@@ -140,3 +142,21 @@ def outer_call() -> OuterCall | None:
     """The step's call within whose code the calling code runs; None within an undo."""
     outer = outer_attempt.get()
     return outer if isinstance(outer, OuterCall) else None
+
+
+@contextmanager
+def recording_inner_error() -> Generator[None]:
+    """Surround a declared tool's call, so that an outer call can tell that tool's error from its own."""
+    already_handled = sys.exception()
+    try:
+        yield
+    except Exception as error:
+        if outer := outer_call():
+            outer.inner_errors.extend(causes(error, already_handled))
+        raise
+
+
+def is_of_inner_call(error: BaseException) -> bool:
+    """Whether this very error comes from a declared tool that the running call's code has called."""
+    outer = outer_call()
+    return outer is not None and any(error is inner for inner in outer.inner_errors)

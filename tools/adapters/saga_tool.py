@@ -34,7 +34,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject, StepContext
 from countermand.saga.pipeline.attempts import in_thread
-from countermand.saga.pipeline.inner_calls import InvalidInnerCall, OuterAttempt, OuterCall, outer_attempt
+from countermand.saga.pipeline.inner_calls import OuterAttempt, OuterCall, outer_attempt, recording_inner_error
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.saga.policy.taint import has_traced_values
 from countermand.tools.adapters.internals import (
@@ -328,7 +328,8 @@ class SagaTool(WrappingTool):
         except Exception as error:
             if _attempt_around():
                 # ``handle_validation_error`` would turn this into a text, and the outer code would count as done.
-                raise InvalidInnerCall(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
+                with recording_inner_error():
+                    raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
                 scope.record_unparsed(self.declaration, chosen_input(self.wrapped, tool_input), call_id, error)
@@ -350,13 +351,14 @@ class SagaTool(WrappingTool):
         runs_here = scope is None or not runs_on_worker(self.declaration)
         if runs_here and inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
-        if scope:
-            return scope.call(invocation)
-        self._block_for_rate_slot()
-        if outer:
-            with self._inner_call(outer, invocation) as call:
-                return self._checked(call.with_result(invocation.run(call.step)))
-        return invocation.run(None)
+        with recording_inner_error():
+            if scope:
+                return scope.call(invocation)
+            self._block_for_rate_slot()
+            if outer:
+                with self._inner_call(outer, invocation) as call:
+                    return self._checked(call.with_result(invocation.run(call.step)))
+            return invocation.run(None)
 
     @override
     async def _arun(
@@ -368,13 +370,14 @@ class SagaTool(WrappingTool):
     ) -> object:
         invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         outer = self._join_outer(invocation)
-        if scope := self._scope(invocation, outer):
-            return await scope.acall(invocation)
-        await self.wait_for_rate_slot()
-        if outer:
-            with self._inner_call(outer, invocation) as call:
-                return self._checked(call.with_result(await invocation.arun(call.step)))
-        return await invocation.arun(None)
+        with recording_inner_error():
+            if scope := self._scope(invocation, outer):
+                return await scope.acall(invocation)
+            await self.wait_for_rate_slot()
+            if outer:
+                with self._inner_call(outer, invocation) as call:
+                    return self._checked(call.with_result(await invocation.arun(call.step)))
+            return await invocation.arun(None)
 
     async def wait_for_rate_slot(self) -> None:
         """Keep to this tool's rate limit in a call that is part of another tool's undo or probe."""

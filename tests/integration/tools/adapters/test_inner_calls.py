@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.tools import ToolException
 
 from countermand import (
     Countermand,
@@ -18,6 +19,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     StepContext,
+    ToolRefused,
     ToolUnavailable,
     UndoResult,
     compensable,
@@ -174,6 +176,78 @@ def test_an_effect_before_an_invalid_inner_read_is_undone(sagas: Countermand) ->
         in_block(sagas, diary.outer(code))
 
     assert (diary.requests, diary.slots) == (["9"], {})
+
+
+def failing_read(error: Exception) -> Any:
+    @read_only(max_attempts=1)
+    def find_order() -> None:
+        raise error
+
+    return find_order
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (ToolException, {}),
+        (ToolRefused, {}),
+        (ToolException, {"refusals": [ToolException]}),
+        (LookupError, {"refusals": [LookupError]}),
+        (LookupError, {"classify": lambda _: "busy"}),
+    ],
+)
+async def test_the_error_of_an_inner_read_is_no_refusal_of_the_outer_call(
+    sagas: Countermand, kind: type[Exception], options: dict[str, Any], is_async: bool
+) -> None:
+    orders: list[str] = []
+    find_order = failing_read(kind("no such order"))
+
+    def place() -> None:
+        orders.append("lamp")
+        find_order()
+
+    async def aplace() -> None:
+        orders.append("lamp")
+        await find_order.ainvoke({})
+
+    declare = compensable(undo=lambda _: orders.pop() and None, probe=lambda _: bool(orders), **options)
+    tool: Any = declare(aplace if is_async else place)
+    agent: Any = sagas.wrap(create_agent(ScriptedModel.calling(tool.name, {}), [tool]))
+
+    result = await agent.ainvoke({"messages": ["Order a lamp."]})
+
+    assert (result.report.state, orders) == ("compensated", [])
+
+
+@pytest.mark.parametrize(("kind", "state"), [(ToolRefused, "compensated"), (ToolException, "needs_attention")])
+def test_a_tool_refuses_after_a_failed_read_only_in_its_own_name(
+    sagas: Countermand, kind: type[Exception], state: str
+) -> None:
+    find_order = failing_read(ToolRefused("no such order"))
+
+    @compensable(undo=lambda _: None)
+    def amend() -> None:
+        try:
+            find_order()
+        except ToolRefused as error:
+            raise kind("it can't be amended") from error
+
+    assert in_block(sagas, amend).state == state
+
+
+def test_a_failed_read_does_not_hide_the_effect_of_a_queued_call(sagas: Countermand) -> None:
+    find_order = failing_read(ToolRefused("no such order"))
+    mails: list[str] = []
+
+    @irreversible(outbox=True, approval="never")
+    def confirm() -> None:
+        mails.append("confirmed")
+        find_order()
+
+    report = in_block(sagas, confirm)
+
+    assert (mails, report.steps[0].outcome) == (["confirmed"], "unknown")
 
 
 @pytest.mark.parametrize("is_handled", [False, True])
