@@ -56,7 +56,9 @@ _FAULT_TEXT = re.compile(
     r"""
     time[sd]?[ -]?out(?!side|\ of\b|s?"\s*:) | deadline[ _]exceeded | took\ too\ long | no\ response
     | connect(?:ion)?[ _]?(?:was\ |is\ )?(?:error|refused|reset|aborted|closed|fail|lost|broken|attempts|pool|dropped)
-    | (?:not|n't|failed\ to|unable\ to)\ (?:connect|reach)\b | (?:lost|closed|closed\ the)\ connection | disconnected
+    | (?:lost|closed|closed\ the)\ connection | disconnected
+    # The present tense states a rule, as in "does not reach the minimum".
+    | (?:(?<!\bdo\ )(?<!does\ )not|(?<!\bdo)(?<!does)n't|failed\ to|unable\ to)\ (?:connect|reach)\b
     | broken\ pipe | network\ (?:error|is\ unreachable) | max\ retries | incomplete\ ?read | \bE(?:CONN\w+|PIPE|OF)\b
     | server[ _]?error | internal[ _]error | bad\ gateway | (?:service|server)[ _]?unavailable
     | (?:status|http|code)[^\w,]{1,4}5\d\d\b | error\W{1,4}5\d\d(?!\s*\w)

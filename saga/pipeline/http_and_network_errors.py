@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from http import HTTPStatus
+from http import HTTPMethod, HTTPStatus
 from typing import Any, cast
 
 from countermand.saga.model.default_timeouts import parse_delay, parse_retry_after
@@ -79,6 +79,13 @@ _HTTP_CLIENT_ERRORS = (
     "urllib3.exceptions.HTTPError",
 )
 """The errors of clients that by default do not repeat a write. Any other class may be that of an SDK which does."""
+
+_STATUS_FIELDS = {
+    "google.api_core.exceptions.GoogleAPICallError": "code",
+    "tornado.httpclient.HTTPClientError": "code",
+    "xmlrpc.client.ProtocolError": "errcode",
+}
+"""The errors that have their HTTP status in a field with a more general name."""
 
 _MAY_PASS = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT, HTTPStatus.TOO_EARLY}
 """The other client errors of RFC 9110 and RFC 8470 that a retry may avoid."""
@@ -209,7 +216,8 @@ def is_network_failure(error: BaseException) -> bool:
     """Whether this very error is a timeout, or a connection that has failed or broken."""
     if isinstance(error, _NETWORK_ERRORS) or _is_connect_failure(error) or _is_instance(error, *_TRANSPORT_ERRORS):
         return True
-    has_request_without_response = _field(error, "request") is not None and status_of(error) is None
+    # An application's own error may have a ``request`` too, such as the order that it rejects.
+    has_request_without_response = _field(error, "request", "method") in HTTPMethod and status_of(error) is None
     return has_request_without_response or _field(error, "connection_invalidated") is True  # SQLAlchemy
 
 
@@ -265,7 +273,10 @@ def status_of(error: object) -> int | None:
     """The HTTP status that this very error carries, if any. Every form of throttling counts as HTTP 429."""
     if str(_field(error, "response", "Error", "Code")) in _AWS_THROTTLING:
         return HTTPStatus.TOO_MANY_REQUESTS.value
+    # Elsewhere, these names hold a provider's own numbers, such as the reason for a decline.
+    own_places = [(name,) for kind, name in _STATUS_FIELDS.items() if _is_instance(error, kind)]
     places = (
+        *own_places,
         ("status_code",),
         ("status",),
         ("http_status",),

@@ -1,7 +1,9 @@
 """The option ``refusals``, with exception classes and functions of the result."""
 
 from typing import Any
+from xmlrpc.client import ProtocolError
 
+import httpx
 import pytest
 from langchain_core.tools import ToolException
 
@@ -14,7 +16,8 @@ CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
 
 
 class CardError(Exception):
-    pass
+    def __init__(self, **fields: object) -> None:
+        vars(self).update(fields)
 
 
 def is_declined(call: Call[str]) -> bool:
@@ -50,6 +53,9 @@ async def outcome_of(answer: str | Exception, refusals: object) -> type[Exceptio
     ("refusals", "answer", "expected"),
     [
         ([CardError, is_declined], CardError(), ToolRefused),
+        ([CardError], CardError(request={"method": "card"}, code=530, errcode=530), ToolRefused),
+        ([CardError], CardError(request=httpx.Request("POST", "http://bank.test")), PresumedRefusal),
+        ([ProtocolError], ProtocolError("bank.test/RPC2", 502, "Bad Gateway", {}), ClassifiedFault),
         ([CardError, is_declined], "declined", ReturnedRefusal),
         ([CardError, is_declined], KeyError(), ClassifiedFault),
         ([is_declined, is_expired], "expired", ReturnedRefusal),

@@ -30,6 +30,9 @@ from countermand.tools.results import fault_in
         "Error 504",
         "Error: DEADLINE_EXCEEDED",
         "Could not reach the booking service",
+        "The request didn't reach the server",
+        "Cannot connect to host shop.test:443",
+        "The request has failed with code 530",
         ConnectionResetError(),
     ],
 )
@@ -44,6 +47,8 @@ def test_a_fault_is_recognized(returned: object) -> None:
         {"error": "too many guests", "timeout": 30},
         {"error": "no such room", "status": 404},
         "The requested time outside opening hours, or time out of range",
+        "The order does not reach the minimum of 20 EUR",
+        "These flights don't connect",
         "Choose one of these:",
         "Room 503 is unavailable",
         "Error: 500 seats are too many",

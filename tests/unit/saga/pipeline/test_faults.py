@@ -4,6 +4,7 @@ import asyncio
 import errno
 import socket
 import urllib.request
+import xmlrpc.client
 from collections.abc import Callable, Generator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
@@ -29,7 +30,12 @@ def with_urllib(url: str) -> None:
     urllib.request.urlopen(url, data=b"", timeout=10).close()  # noqa: S310 - the local provider
 
 
-WRITES = {name: write for name, (write, _) in CLIENTS.items()} | {"urllib": with_urllib}
+def with_xmlrpc(url: str) -> None:
+    with xmlrpc.client.ServerProxy(url) as server:
+        server.create()
+
+
+WRITES = {name: write for name, (write, _) in CLIENTS.items()} | {"urllib": with_urllib, "xmlrpc": with_xmlrpc}
 
 
 @pytest.fixture
@@ -74,7 +80,8 @@ def test_a_refused_connection_was_never_sent(client: str, closed_url: str) -> No
     ],
 )
 def test_an_answer_is_classified_by_its_status(client: str, provider: Provider, status: int, kind: FaultKind) -> None:
-    provider.statuses = [status]
+    # xmlrpc resends a request whose connection was closed.
+    provider.statuses = [status, status]
 
     error = error_of(WRITES[client], provider.url)
 
@@ -89,7 +96,7 @@ def test_throttling_is_a_rejection_unless_the_client_hides_its_retries(client: s
 
     error = error_of(WRITES[client], provider.url)
 
-    assert classify(error) is (FaultKind.UNANSWERED if client == "stripe" else FaultKind.REJECTED)
+    assert classify(error) is (FaultKind.UNANSWERED if client in {"stripe", "xmlrpc"} else FaultKind.REJECTED)
     assert retry_after_of(error) == timedelta(seconds=1)
 
 
