@@ -75,7 +75,9 @@ _SECRET = re.compile(
     # The keys of AWS, Google, npm and Hugging Face.
     r"|\bAKIA[A-Z0-9]{16}\b|\bAIza[A-Za-z0-9_-]{35}|\b(?:npm|hf)_[A-Za-z0-9]{34,}"
     # A URL's user and password. The password may have a slash, unless it then looks like a port and a path.
-    r"""|(?<=://)[^\s/:@\[]*+:(?:[^\s/]+|(?!\d+/)(?:(?!://)[^\s"'])+)(?=@)""",
+    r"""|(?<=://)[^\s/:@\[]*+:(?:[^\s/]+|(?!\d+/)(?:(?!://)[^\s"'])+)(?=@)"""
+    # The same without a scheme, as xmlrpc shows it. Only the path tells it from "from:ada@example.com".
+    r"""|(?<![^\s"'])[^\s/:"']*+:[^\s/"']+(?=@[\w.:\[\]-]++/)""",
     re.DOTALL,
 )
 
@@ -101,14 +103,19 @@ _QUOTE = r"""\\{0,3}["']"""
 _NOT_MASKED = rf"(?!(?:{_QUOTE})?\[(?:secret|card number) left out)"
 """Skips a value that is a placeholder already, so that masking a text twice changes nothing."""
 
+_PREFIX = rf"(?:[bru](?={_QUOTE}))?+"
+"""The letter before the quote of a Python literal, as of bytes."""
+
 _QUOTED = rf"(?P<quote>{_QUOTE})(?!(?P=quote))(?:\\.|[^\\\n])+?(?=(?P=quote)|\\?(?m:$))"
 """A value from its opening quote up to its closing quote, or to the end of the line if the text was cut off."""
 
-_NAMED = re.compile(
-    rf"(?P<name>(?:{_NAME}|{_NAME_IN_QUERY})(?:{_QUOTE})? ?[=:] ?)"
-    rf"""{_NOT_MASKED}(?:{_QUOTED}|(?!{_QUOTE})[^\s"'&;,]+)"""
-)
+_BEFORE_VALUE = rf"(?:{_NAME}|{_NAME_IN_QUERY})(?:{_QUOTE})? ?[=:] ?"
+
+_NAMED = re.compile(rf"""(?P<name>{_BEFORE_VALUE}{_PREFIX}){_NOT_MASKED}(?:{_QUOTED}|(?!{_QUOTE})[^\s"'&;,]+)""")
 """A secret's name and its value, as in a URL's query, a connection string, a header or JSON."""
+
+_NAMED_BRACKET = re.compile(rf"{_BEFORE_VALUE}(?P<opening>[\w.]{{0,40}}+[\[{{(])(?=[\s\[{{(]*+{_PREFIX}{_QUOTE})")
+"""A secret's name, up to a bracket around quoted texts: ``'password': [``, or ``password=bytearray(``."""
 
 _WITHOUT_VALUE = rf"\g<name>\g<quote>{SECRET}"
 
@@ -134,7 +141,18 @@ def masked(text: str) -> str:
     # This pattern is the slowest, and most texts can't match it.
     if ":" not in text and "=" not in text:
         return text
-    return _NAMED.sub(_WITHOUT_VALUE, text)
+    return _NAMED.sub(_WITHOUT_VALUE, _without_bracketed_values(text))
+
+
+def _without_bracketed_values(text: str) -> str:
+    """Mask each secret that is a list or an object as a whole; if the text was cut off within one, up to its end."""
+    values: list[tuple[int, int]] = []
+    position = 0
+    while named := _NAMED_BRACKET.search(text, position):
+        end, _ = _scan_container(text, named.end())
+        position = end or len(text)
+        values.append((named.start("opening"), position))
+    return _replaced(text, values, SECRET)
 
 
 def masked_start(text: str, length: int, name: str = "") -> str:
@@ -320,10 +338,10 @@ _OPTION = rf"(?<![\w-])--[\w-]{{0,30}}?{_POSSIBLE_NAME} (?!-)|(?<!\S)(?:-u|--use
 """A command's option before its secret: ``--db-password VALUE``, or curl's ``-u USER:PASSWORD``."""
 
 _NAMED_IN_FILE = re.compile(
-    rf"(?P<name>(?:{_POSSIBLE_NAME}(?:{_AFTER_NAME})|[?&](?:key|code)=|{_OPTION})(?:b(?={_QUOTE}))?+)"
+    rf"(?P<name>(?:{_POSSIBLE_NAME}(?:{_AFTER_NAME})|[?&](?:key|code)=|{_OPTION}){_PREFIX})"
     rf"""{_NOT_MASKED}(?:{_QUOTED}|[^\s"'\\&;,<>{{}}\[\]]+)"""
 )
-"""Like ``_NAMED``, for more names and notations. A ``b`` before the quote is that of Python's bytes."""
+"""Like ``_NAMED``, for more names and notations."""
 
 # These headers have several words: a scheme and its parameters, or a list of cookies.
 _HEADER = re.compile(r"""(?i)((?:authorization|cookie): *+)(?:="[^"\n]*+"|[^\n"'\\])++""")

@@ -59,6 +59,7 @@ _TEXTS = (
     b"postgresql://ada:pa/ss@db:5432/x?sslmode=require&password=a   https://example.com/?sig=1;=2+5",
     b'Authorization: Digest a="b"\nCookie: a=b\ncurl -u a:b --api-key c <token>d</token> password = \\"e\\"',
     b'{"credentials": {"a": ["b", 1]}, "h": [["x-api-key", "c"]], "e": {"name": "TOKEN", "value": "d"}}',
+    b"{'password': [b'a', ('b',)], 'secret': bytearray(b'c')} for ada:a@b@[::1]:80/RPC2",
     b"SG.aaaaaaaaaaaaaaaaaaaaaa.bbbb xoxb-1-2-a //registry/:_authToken=npm_a aws_key='a' cloudant_pw = 1 AKCabc",
 )
 

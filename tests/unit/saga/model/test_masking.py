@@ -1,5 +1,7 @@
 """Secrets are masked in customers' texts and in logs, and refused in tool declarations."""
 
+from xmlrpc.client import ProtocolError
+
 import pytest
 from pydantic import SecretBytes, SecretStr
 
@@ -52,6 +54,7 @@ HARMLESS = [
     "+49 30 1234567",
     "quo_1a2b3c4d and tok_visa and chat-1a2b3c4d/t1:2",
     "two load balancers for ada@example.com at ada.example.dev",
+    "from:ada@example.com and library/nginx:1.25@sha256:0a1b",
     "0" * 16,
     "sizes 30 31 32 33 34 35 36 37 38 39 40 41 42",
     "card_token=tok_visa, secret_id: 7, and I forgot my password",
@@ -86,6 +89,7 @@ def test_a_card_number_beside_other_numbers_is_masked(card: str, text: str) -> N
         '{{"apiKey": "{}", "city": "Oslo"}}',
         '{{\\"clientSecret\\": \\"{}\\"}}',
         "{{'db_password': '{}'}}",
+        "{{'password': b'{}'}}",
         "X-Api-Key: {}",
         "AWS_SECRET_ACCESS_KEY={}",
         "Authorization: Basic {}",
@@ -93,6 +97,18 @@ def test_a_card_number_beside_other_numbers_is_masked(card: str, text: str) -> N
 )
 def test_a_value_after_a_secrets_name_is_masked_once(text: str) -> None:
     assert masked(text.format("hunter2hunter2")) == masked(text.format(SECRET)) == text.format(SECRET)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [["hunter2"], ("a]", b"hunter2"), bytearray(b"hunter2"), {"old": ["a"], "cvv": 123, "new": "hunter2"}],
+    ids=repr,
+)
+def test_a_value_in_brackets_is_masked_as_a_whole(value: object) -> None:
+    text = repr({"password": value, "city": "Oslo"})
+
+    assert masked(text) == masked(masked(text)) == f"{{'password': {SECRET}, 'city': 'Oslo'}}"
+    assert masked(text.partition("2'")[0]) == f"{{'password': {SECRET}"
 
 
 def test_a_field_with_a_secrets_name_is_masked_at_any_depth() -> None:
@@ -107,6 +123,14 @@ def test_a_refusal_keeps_the_users_address_but_no_secret_of_the_environment() ->
 def test_a_bearer_token_and_a_password_in_a_url_are_masked() -> None:
     assert masked("Authorization: Bearer abc.def-123") == f"Authorization: Bearer {SECRET}"
     assert masked("redis://user:hunter22@host:6379/0") == f"redis://{SECRET}@host:6379/0"
+
+
+@pytest.mark.parametrize("login", ["ada:hunter2", "ada@example.com:hunter@2"])
+@pytest.mark.parametrize("address", ["localhost/RPC2", "erp.example:8000/rpc/", "[::1]:8000/"])
+def test_a_password_in_a_url_without_a_scheme_is_masked(login: str, address: str) -> None:
+    once = masked(str(ProtocolError(f"{login}@{address}", 502, "Bad Gateway", {})))
+
+    assert once == masked(once) == f"<ProtocolError for {SECRET}@{address}: 502 Bad Gateway>"
 
 
 @pytest.mark.parametrize("text", HARMLESS)
