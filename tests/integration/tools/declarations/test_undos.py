@@ -1,5 +1,6 @@
 """When an undo has succeeded, is retried, or is left to a person, and in which context it runs."""
 
+import sys
 import uuid
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from tests.support.declarations import RAISES
         (ShopError("shipped"), {"classify": lambda _: "refused"}, "shipped"),
         ("shipped", {"refusals": [lambda call: call.result == "shipped"]}, "shipped"),
         ([True, [False]], {}, "returned False"),
+        (({"refund": 7}, False), {}, "return None for a success"),
         (KeyError("number"), {}, "ToolDeclarationError in undo="),
     ],
 )
@@ -143,6 +145,28 @@ def test_an_undo_that_raises_stop_iteration_is_retried(sagas: Countermand) -> No
     rolled_back_after(sagas, book)
 
     assert not seats
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_undo_that_exits_is_retried_and_the_rollback_continues(sagas: Countermand, is_async: bool) -> None:
+    servers: set[str] = set()
+    exit_codes = [1]
+
+    def destroy(call: Call) -> None:
+        if exit_codes:
+            sys.exit(exit_codes.pop())
+        servers.discard(call.args["name"])
+
+    async def adestroy(call: Call) -> None:
+        destroy(call)
+
+    @compensable(undo=adestroy if is_async else destroy)
+    def create(name: str) -> None:
+        servers.add(name)
+
+    report = rolled_back_after(sagas, lambda: (create("a"), create("b")))
+
+    assert (report.state, servers) == ("compensated", set())
 
 
 def test_another_object_of_the_application_keeps_its_undo_context(sagas: Countermand) -> None:
