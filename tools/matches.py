@@ -74,11 +74,26 @@ class Quantity:
     def as_matches(self, earlier: tuple[str, ...] | None) -> Matches:
         """Let the amount stand for an id. Raises ``ToolRefused`` if another change has moved it since ``earlier``."""
         amount = float(self.amount)
-        # Adding zero turns -0.0 into 0.0, which has another digest.
-        before_call = round(amount - float(self.change), _DECIMALS) + 0.0
-        if earlier and {_digest_of(amount), _digest_of(before_call)}.isdisjoint(earlier):
+        if not earlier:
+            # Only the exact amount shows that nothing has moved it, since a change may be too small for the rounding.
+            return Matches({amount: self.result, _about(amount): self.result})
+
+        before_call = amount - float(self.change)
+        # A baseline of release 0.7 has only the exact amount.
+        explained_by = (amount, _about(before_call), _rounded(before_call))
+        if set(map(_digest_of, explained_by)).isdisjoint(earlier):
             raise ToolRefused("somebody else has changed its quantity too: check it at the provider")
         return Matches({amount: self.result})
+
+
+def _about(amount: float) -> str:
+    """The id of all amounts that differ only by errors of floating point. No exact amount has it."""
+    return f"about {_rounded(amount)}"
+
+
+def _rounded(amount: float) -> float:
+    # Adding zero turns -0.0 into 0.0, which has another digest.
+    return round(amount, _DECIMALS) + 0.0
 
 
 def _digest_of(record_id: object) -> str:

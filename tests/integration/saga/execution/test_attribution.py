@@ -40,6 +40,7 @@ from countermand.operations import (
     decide,
     settled,
 )
+from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import original_key
 from countermand.saga.model.ids import LATE
@@ -238,25 +239,40 @@ def test_a_quantity_is_added_to_a_cart_once(sagas: Countermand, fault: Fault) ->
     assert (report.state, len(items)) == ("committed", 3)
 
 
-@pytest.mark.parametrize(("stock_after", "state"), [(0.1, "committed"), (10.3, "needs_attention")])
+@pytest.mark.parametrize(
+    ("before", "change", "after", "state"),
+    [
+        (0.3, -0.2, 0.1, "committed"),
+        (0.1 + 0.2, -0.2, 0.1, "committed"),
+        (1 + 1e-10, -1e-10, 1.0, "committed"),
+        (0.3, -0.2, 10.3, "needs_attention"),
+    ],
+)
 def test_only_a_calls_own_change_of_a_quantity_is_its_effect(
-    sagas: Countermand, stock_after: float, state: str
+    sagas: Countermand, before: float, change: float, after: float, state: str
 ) -> None:
-    stock = [0.3]
+    stock = [before]
 
     @irreversible(
         approval="never",
-        probe=lambda _: Quantity(stock[-1], None, change=-0.2),
+        probe=lambda _: Quantity(stock[-1], None, change=change),
         probe_by="quantity",
         locks="stock:{args.what}",
         **PROMPT,
     )
     def take(what: str) -> None:
         """Take from the stock."""
-        stock.append(stock_after)
+        stock.append(after)
         raise TimeoutError(what)
 
-    assert (run(sagas, take, uuid.uuid4().hex).state, stock) == (state, [0.3, stock_after])
+    assert (run(sagas, take, uuid.uuid4().hex).state, stock) == (state, [before, after])
+
+
+@pytest.mark.parametrize(("before", "after", "effects"), [(0.1 + 0.2, 0.1 + 0.2, 0), (0.3, 0.1, 1)])
+def test_a_baseline_with_only_the_exact_quantity_still_counts(before: float, after: float, effects: int) -> None:
+    earlier = (short_digest(str(before)),)
+
+    assert len(Quantity(after, None, change=-0.2).as_matches(earlier).besides(earlier)) == effects
 
 
 def test_a_quantity_needs_a_lock() -> None:
