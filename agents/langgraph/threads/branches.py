@@ -12,7 +12,7 @@ Effects do not branch::
 
 The new branch has no message about Oslo, although that flight is booked. So ``ForkHandler`` adds a notice to the
 branch, or with ``on_fork="undo"`` revokes the flight first. After overlapping runs, ``ThreadUpdater`` copies the other
-run's messages to the thread.
+run's messages to the thread. A run that new input has rolled back gives the thread back to the later run instead.
 """
 
 from collections.abc import AsyncGenerator, Sequence
@@ -443,6 +443,8 @@ class ThreadUpdater:
             await self._leave_notices(caller)
         # The markers miss a run that ends just after this one compares them (see ``saga_markers.py``).
         if not self.markers.was_alone or await self._has_lost_thread(report, caller):
+            if undone:
+                await self._give_back(undone.id, caller)
             await self._join_branches(caller)
 
     async def _leave_notices(self, caller: WaitingCaller) -> None:
@@ -480,6 +482,25 @@ class ThreadUpdater:
             return False
         newest = await self.thread.origin(caller)
         return newest is None or newest.saga_ref.saga != self.transaction.saga_client.id
+
+    async def _give_back(self, saga_id: str, caller: WaitingCaller) -> None:
+        """Make a later run's branch the head again, if this run's late checkpoints have hidden it.
+
+        Say a process stalls, and the client sends its request to another, which commits. Once the first wakes, its
+        rollback must not become the thread's last word.
+        """
+        found = await branches(self.thread, caller, start=None, since=self.since)
+        if saga_id not in found.own or not found.others:
+            return
+        branch = replace(self.thread, checkpoint_id=next(iter(found.others.values())))
+        later = await branch.origin(caller)
+        seen_from_there = await branches(self.thread, caller, start=branch.checkpoint_id, since=self.since)
+        if later is None or later.awaited or saga_id not in seen_from_there.own:
+            return
+        # This branch may be the only one that tells of what the rollback has left.
+        saga = await read_saga(await self.transaction.engine.client(), saga_id)
+        if saga.state is SagaState.COMPENSATED or saga_id in later.saga_ref.unresolved:
+            await conversation.make_head(branch, caller, {"run_id": later.run_id or later.saga_ref.saga})
 
     async def _join_branches(self, caller: WaitingCaller) -> None:
         """Give the thread the messages of the overlapping runs that have committed, and end those that are paused."""

@@ -9,6 +9,8 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from langchain_core.messages import BaseMessage, RemoveMessage, ToolMessage, convert_to_messages
@@ -140,11 +142,7 @@ async def _update(
     cleared: dict[str, Any] = {name: _nothing for name in clears if name in graph.channels}
     writer = NodeBuilder().subscribe_only(channel).write_to(channel, **cleared).build()
     graph.nodes = {**graph.nodes, WRITER: writer}
-
-    async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
-        settings = thread.settings | at.get("configurable", {}) | metadata
-        config: RunnableConfig = {"configurable": settings, "metadata": {**metadata, WRITER: True}}
-        return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)
+    update = partial(_update_state, replace(thread, graph=graph), caller, metadata)
 
     # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
     at = await update(thread.config, None, END)
@@ -153,6 +151,24 @@ async def _update(
     if thread.checkpoint_id:
         # A run from the checkpoint that was named would fork before these messages.
         thread.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
+
+
+async def make_head(branch: GraphThread, caller: WaitingCaller, metadata: dict[str, object]) -> None:
+    """Make the state at a branch's checkpoint the thread's newest. ``metadata`` is as in ``append``."""
+    await _update_state(branch, caller, metadata, branch.config, None, END)
+
+
+async def _update_state(  # noqa: PLR0917 - the last three are those of ``update_state``
+    thread: GraphThread,
+    caller: WaitingCaller,
+    metadata: dict[str, object],
+    at: RunnableConfig,
+    values: object,
+    as_node: str,
+) -> RunnableConfig:
+    settings = thread.settings | at.get("configurable", {}) | metadata
+    config: RunnableConfig = {"configurable": settings, "metadata": {**metadata, WRITER: True}}
+    return await caller.call(thread.graph.update_state, thread.graph.aupdate_state, config, values, as_node)
 
 
 async def with_notices(

@@ -11,7 +11,15 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
-from countermand import AnswerConflict, Countermand, CountermandError, NothingToResume, SagaState, irreversible
+from countermand import (
+    AnswerConflict,
+    Countermand,
+    CountermandError,
+    NothingToResume,
+    SagaRolledBack,
+    SagaState,
+    irreversible,
+)
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -240,6 +248,35 @@ def test_a_run_whose_saga_was_taken_over_makes_no_call_and_ends_nothing(
 
     assert desk.made == ["flight", "Plaza"]
     assert desk.cancelled == []
+
+
+@pytest.mark.parametrize("later", [["b"], ["b", "c"]])
+@pytest.mark.parametrize("calls_again", [True, False])
+def test_a_run_that_new_input_has_replaced_leaves_the_thread_to_the_later_runs(
+    sagas: Countermand, desk: Desk, hold: Hold, calls_again: bool, later: list[str]
+) -> None:
+    def book(state: Any) -> None:
+        desk.book(state["messages"][-1].text)
+
+    def think(_state: object) -> Any:
+        hold()
+        return {"messages": [("ai", "Done.")]}
+
+    def finish(_state: object) -> None:
+        if calls_again:
+            desk.book("extra")
+
+    graph = sagas.wrap(chain(book, think, finish, checkpointer=InMemorySaver()))
+    replaced = hold.start(graph, {"messages": ["a"]})
+    results = [graph.invoke({"messages": [what]}, THREAD) for what in later]
+    conversation = graph.get_state(THREAD).values["messages"]
+    hold.released.set()
+
+    with pytest.raises(SagaRolledBack):
+        replaced.result()
+    assert [what for what in desk.booked if what != "extra"] == later
+    assert sagas.report(graph, THREAD).id == results[-1].report.id
+    assert graph.invoke({"messages": ["d"]}, THREAD)["messages"][:-2] == conversation
 
 
 @pytest.mark.real_temporal
