@@ -32,7 +32,7 @@ from countermand.saga.execution.step_state import (
     UndoState,
 )
 from countermand.saga.execution.timers import PollSchedule
-from countermand.saga.ledger.steps import RecordedStep, merged_keys
+from countermand.saga.ledger.steps import RecordedStep, merged_keys, reported_compensation
 from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
@@ -124,6 +124,7 @@ class SagaStep:
                 reverted_at=recorded.failed_undo,
                 conflict=recorded.conflict,
                 vouched_by=recorded.vouched_by,
+                has_removed_part=recorded.has_removed_part,
                 keeps_effect=recorded.is_settled,
                 is_conflict_accepted=recorded.is_conflict_accepted,
                 is_given_up=recorded.is_given_up,
@@ -160,6 +161,7 @@ class SagaStep:
             stray_attempt=self.forward.has_unanswered_attempt,
             lost_attempt=self.forward.has_lost_attempt,
             partly_done=self.forward.partly_done,
+            has_removed_part=self.undo.has_removed_part,
             is_late=self.forward.is_late,
             pending=self.polling.pending if self.polling else None,
             inner_keys=self.inner_keys,
@@ -556,7 +558,7 @@ class SagaStep:
             agent=self.call.agent,
             tool=self.tool.name,
             outcome=self.reported_outcome,
-            compensation=self.undo.status,
+            compensation=reported_compensation(self.undo.status, has_removed_part=self.undo.has_removed_part),
             undo_no=self.undo.no,
             queued=self.scheduling.queued and self.forward.outcome is None,
             verified=self.verified,

@@ -212,6 +212,7 @@ class StepRunner:
         try:
             if needs_result and step.forward.result is not None and not step.scheduling.stopped_by_rollback:
                 await undo_step(self._ledger, step)
+                step.undo.has_removed_part = step.was_undone and workflow.patched("a removed part is reported")
         finally:
             # From here on the step stands for the rest of the call, which has no result and has had no undo.
             step.forward.discard_partial_result()

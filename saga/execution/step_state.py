@@ -364,6 +364,7 @@ class UndoState:
         is_allowed: The tool's ``undoable`` has said yes, and no undo of the saga has had to wait since.
         is_forced: An operator has overruled its no.
         vouched_by: The operator who confirmed that the effect is gone.
+        has_removed_part: An earlier undo has removed the known part of a failed call. ``status`` is that of the rest.
     """
 
     status: CompensationStatus = CompensationStatus.NONE
@@ -383,6 +384,7 @@ class UndoState:
     is_allowed: bool = False
     is_forced: bool = False
     vouched_by: str = ""
+    has_removed_part: bool = False
 
     @property
     def holds_saga(self) -> bool:

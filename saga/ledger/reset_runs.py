@@ -38,6 +38,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         stray_attempt=known.stray_attempt or other.stray_attempt,
         lost_attempt=known.lost_attempt or other.lost_attempt,
         partly_done=known.partly_done or other.partly_done,
+        has_removed_part=known.has_removed_part or other.has_removed_part,
         started=min(start_times, default=None),
         compensation=undo.compensation,
         evidence=undo.evidence,

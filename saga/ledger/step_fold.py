@@ -51,8 +51,10 @@ def _after_outcome(
             return _call_ended(step, event)
         case Probed():
             return _probed(step, event.output, event.at)
+        case UndoEnded() if _is_for_known_part(step, event.given):
+            return step.changed(has_removed_part=isinstance(event.end, UndoOutput) and event.end.effective)
         case UndoEnded():
-            return step if _is_for_known_part(step, event.given) else _undo_ended(step, event)
+            return _undo_ended(step, event)
         case UndoUnanswered():
             return step.changed(undo_lands_until=max(event.lands_until, step.undo_lands_until or event.lands_until))
         case Reported():

@@ -59,6 +59,7 @@ class RecordedStep(FrozenModel):
     known_part: JsonObject | None = Field(
         default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
     )
+    has_removed_part: bool = Field(default=False, exclude_if=not_, description="An undo has removed the known part.")
     compensation: CompensationStatus = CompensationStatus.NONE
     check: UndoRecheck | None = Field(
         default=None, exclude_if=lambda check: check is None, description="The latest check that has begun."
@@ -156,12 +157,17 @@ class RecordedStep(FrozenModel):
             tool=self.tool,
             # A history shows a call that is under way as unknown.
             outcome=None if may_be_running and self.ended is None else self.outcome,
-            compensation=self.compensation,
+            compensation=reported_compensation(self.compensation, has_removed_part=self.has_removed_part),
             undo_no=self.undo_no,
             verified=self.verified,
             vouched_by=self.vouched_by,
             resends=self.call.resends,
         )
+
+
+def reported_compensation(status: CompensationStatus, *, has_removed_part: bool) -> CompensationStatus:
+    """A step counts as undone if one undo has removed its known part, and the next has found nothing more."""
+    return CompensationStatus.DONE if has_removed_part and status is CompensationStatus.NOOP else status
 
 
 def merged_keys(known: Iterable[str], more: Iterable[str]) -> tuple[str, ...]:

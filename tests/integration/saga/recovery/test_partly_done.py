@@ -6,7 +6,18 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowFailureError
 
-from countermand import Call, PartlyDone, SagaState, StepContext, Toolset, compensable, irreversible
+from countermand import (
+    Call,
+    Countermand,
+    PartlyDone,
+    SagaRolledBack,
+    SagaState,
+    StepContext,
+    Toolset,
+    UndoResult,
+    compensable,
+    irreversible,
+)
 from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.segments import locate
 from countermand.saga.ledger.handover import Handover, RecoveryTrigger
@@ -58,6 +69,26 @@ async def test_the_rest_of_a_call_stays_in_doubt(saga_env: SagaEnv, padding: int
 
     report = await rolled_back(saga_env.client, plan.id)
     assert (report.state, BOOKED[plan.id]) == (SagaState.NEEDS_ATTENTION, {"hotel"})
+
+
+def test_a_step_whose_known_part_was_all_of_its_effect_is_reported_as_undone(sagas: Countermand) -> None:
+    shipments: set[str] = set()
+
+    def cancel(call: Call) -> UndoResult:
+        is_there = call.key in shipments
+        shipments.discard(call.key)
+        return UndoResult(effective=is_there)
+
+    @compensable(undo=cancel, probe=lambda call: call.key in shipments, probe_by="key", lands_within=0, refusals=())
+    def ship(step: StepContext) -> str:
+        shipments.add(step.key)
+        raise PartlyDone("no stock was assigned", result=step.key) from TimeoutError()
+
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        ship()
+
+    reports = [raised.value.report, sagas.report(raised.value.report.id)]
+    assert (shipments, [report.steps[0].compensation for report in reports]) == (set(), ["done", "done"])
 
 
 async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv) -> None:
