@@ -29,6 +29,7 @@ from countermand.agents.langgraph.internals import is_unset
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.serialization import sort_sets
 from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
@@ -62,13 +63,20 @@ def recorded_arguments(invocation: ToolInvocation) -> JsonObject:
     return stored_arguments(args, MAX_BYTES)
 
 
+def comparable_json(value: object) -> JsonValue:
+    """Arguments as the JSON by which the table of calls knows a repeat, also in another process."""
+    dumped = to_jsonable_python(value, fallback=str, bytes_mode="base64")
+    sort_sets(dumped, value)
+    return dumped
+
+
 def without_defaults(tool: ToolSpec, args: JsonObject) -> JsonObject:
     """The arguments that differ from their defaults: a call is the same whether it passes a default or omits it."""
     defaults: JsonObject = {}
     for name, field in tool.args.model_fields.items():
         has_fixed_default = not field.is_required() and not field.default_factory
         if has_fixed_default:
-            defaults[name] = to_jsonable_python(field.default, fallback=str, bytes_mode="base64")
+            defaults[name] = comparable_json(field.default)
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 

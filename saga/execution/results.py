@@ -14,22 +14,19 @@ from countermand.saga.model.activity_inputs import CallFailure
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PerhapsPartlyDone, PresumedRefusal, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
-from countermand.saga.model.lossy_results import load_result, record_by_field
+from countermand.saga.model.lossy_results import dump_result, load_result
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.serialization import (
     EXACT_VALUE,
     UNRECORDED,
-    check_result,
-    load,
     load_recorded,
     violation,
     well_formed,
-    well_formed_texts,
 )
 from countermand.saga.model.sizes import MAX_BYTES, SEARCHED_CHARACTERS, STORED_MAX_BYTES, json_bytes, over_limit
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JSON_OBJECT, CallOutcome, EffectKind, JsonObject, ObjectSnapshot
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ObjectSnapshot
 
 _LOGGED_CHARACTERS = 20_000
 
@@ -41,7 +38,7 @@ class UnserializableResult(ValueError):
 def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     """Convert a result to well-formed JSON within the size limits. Raises ``UnserializableResult``."""
     try:
-        payload = _as_json(tool, result)
+        payload = dump_result(tool.result, result)
     except ValueError as error:
         raise UnserializableResult(f"its result can't be kept: {as_one_line(error)}") from error
 
@@ -52,23 +49,6 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     )
     if why := over_limit("result", json_bytes(payload), limit, note):
         raise UnserializableResult(why)
-    return payload
-
-
-def _as_json(tool: ToolSpec, result: BaseModel) -> JsonObject:
-    """A result as its model writes it; or field by field, if the model does not read the same values from that."""
-    try:
-        # When the payload is read back, a subclass's further fields would look like fields that the tool has lost.
-        declared = result
-        if type(result) is not tool.result:
-            declared = load(tool.result, result.model_dump(mode="json", by_alias=False))
-        payload = JSON_OBJECT.validate_python(well_formed_texts(declared.model_dump(mode="json", by_alias=False)))
-        check_result(declared, payload)
-    except ValueError:
-        if not tool.result.model_fields:
-            # An untyped result has chosen its form already.
-            raise
-        return record_by_field(tool.result, result)
     return payload
 
 

@@ -1,22 +1,27 @@
-"""Results that their pydantic model can't read back from its own JSON.
+"""Records a result so that another process gets equal values, or none: never other values than the call returned.
 
-The call has had its effect by then, so its result is recorded field by field. No value that the model hides is stored,
-and no other process gets a value that differs from the one returned::
+Most results are equal to what their pydantic model reads from their JSON. Any other has had its effect too, so it is
+recorded field by field. No value that the model hides is stored::
 
     field                                   is recorded as    another process gets
     number: int                             7                 7
     pdf: bytes                              base64            the bytes
+    line: dict, with a UUID in it           its JSON          the dict, with the UUID
     day: date, with a serializer            "1 May"           no such attribute
     token: str = Field(exclude=True)        nothing           no such attribute
+    a further field of a subclass           nothing           that subclass, without that attribute
 
-``EXACT_VALUE`` lists the fields that can be restored, each with its encoding of bytes. Restoring a field skips the
-model's validators, which may change it again.
+``EXACT_VALUE`` lists the fields that can be restored, each with its encoding. Restoring a field skips the model's
+validators, which may change it again.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any, Literal, cast
+from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, JsonValue, TypeAdapter
 from pydantic_core import to_json
@@ -24,25 +29,60 @@ from pydantic_core import to_json
 from countermand.saga.model.serialization import EXACT_VALUE, load, well_formed_texts
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 
-_Encoding = Literal["utf8", "base64"]
+_SUBCLASS = "$class"
+"""In ``EXACT_VALUE``, the name of the result's class, if that is a subclass of the declared one."""
+
+_STANDARD_TYPES: dict[str, Any] = {
+    kind.__name__: kind for kind in (UUID, Decimal, datetime, date, time, timedelta, tuple, set)
+}
+"""The types that are restored where no annotation names them."""
 
 
-def record_by_field(model: type[BaseModel], result: BaseModel) -> JsonObject:
-    """Convert a result to the form above. Raises ``ValueError`` if it has no JSON at all."""
+def dump_result(model: type[BaseModel], result: BaseModel) -> JsonObject:
+    """Convert a result to JSON, from which ``load_result`` restores it. Raises ``ValueError`` if it has no JSON."""
+    if not model.model_fields:
+        # An untyped result has chosen its form already.
+        return _as_json(result.model_dump(mode="json", by_alias=False))
+    with suppress(ValueError):
+        whole = _as_json(result.model_dump(mode="json", by_alias=False))
+        if _subclass_of(model, result) is None and _fields_of(load(model, whole)) == _fields_of(result):
+            return whole
+    return _dump_by_field(model, result)
+
+
+def _as_json(dumped: JsonValue) -> JsonObject:
+    return JSON_OBJECT.validate_python(well_formed_texts(dumped))
+
+
+def _fields_of(result: BaseModel) -> dict[str, object]:
+    """A result's values, without its private attributes, which no record has."""
+    return {name: getattr(result, name, None) for name in type(result).model_fields} | (result.model_extra or {})
+
+
+def _subclass_of(model: type[BaseModel], result: BaseModel) -> type[BaseModel] | None:
+    """The class of a result, unless that is the declared model. ``Page[Order]`` counts as ``Page``."""
+    kind = result.__pydantic_generic_metadata__["origin"] or type(result)
+    return None if issubclass(model, kind) else kind
+
+
+def _dump_by_field(model: type[BaseModel], result: BaseModel) -> JsonObject:
     recorded: JsonObject = {}
     exact: JsonObject = {}
+    if subclass := _subclass_of(model, result):
+        exact[_SUBCLASS] = subclass.__qualname__
     for name in (*model.model_fields, *model.model_computed_fields, *(result.model_extra or ())):
-        encoding: _Encoding = "utf8"
+        of_bytes = "utf8"
         try:
             dumped = result.model_dump(mode="json", by_alias=False, include={name})
         except ValueError:
-            encoding = "base64"
-            dumped = json.loads(to_json(result.model_dump(by_alias=False, include={name}), bytes_mode=encoding))
-        recorded |= JSON_OBJECT.validate_python(well_formed_texts(dumped))
+            of_bytes = "base64"
+            dumped = json.loads(to_json(result.model_dump(by_alias=False, include={name}), bytes_mode=of_bytes))
+        recorded |= _as_json(dumped)
         # The effect has happened, so no error of a type or a comparison may lose its record.
         with suppress(Exception):
-            if _read_field(model, name, recorded[name], encoding) == getattr(result, name):
-                exact[name] = encoding
+            value = getattr(result, name)
+            encodings = (of_bytes, [_types_in(value)])
+            exact[name] = next(each for each in encodings if _read_field(model, name, recorded[name], each) == value)
     return {**recorded, EXACT_VALUE: exact}
 
 
@@ -53,18 +93,54 @@ def load_result[ResultT: BaseModel](
     exact = stored and stored.get(EXACT_VALUE)
     if not stored or not isinstance(exact, dict):
         return read(model, stored)
-    encodings = cast("dict[str, _Encoding]", exact)
-    names = encodings.keys() & model.model_fields.keys()
-    fields = {name: _read_field(model, name, stored[name], encodings[name]) for name in names}
-    result = model.model_construct(**fields)
+    fields = {name: _read_field(model, name, stored[name], exact[name]) for name in exact if name in stored}
+
+    # A record may be forged, so it can only choose among the subclasses of the declared model.
+    classes = {each.__qualname__: each for each in _with_subclasses(model)}
+    kind = classes.get(str(exact[_SUBCLASS])) if _SUBCLASS in exact else model
+    if kind is None:
+        raise ValueError(f"this process has no subclass {exact[_SUBCLASS]} of {model.__name__}: import its module")
+    result = kind.model_construct(**fields)
     # It has filled in defaults, which the call has not returned, and may have taken a name for another field's alias.
     vars(result).clear()
-    vars(result).update(fields)
+    vars(result).update({name: fields[name] for name in model.model_fields if name in fields})
     return result
 
 
-def _read_field(model: type[BaseModel], name: str, value: JsonValue, encoding: _Encoding) -> Any:  # noqa: ANN401
+def _with_subclasses[ResultT: BaseModel](model: type[ResultT]) -> Iterator[type[ResultT]]:
+    yield model
+    for subclass in model.__subclasses__():
+        yield from _with_subclasses(subclass)
+
+
+def _read_field(model: type[BaseModel], name: str, value: JsonValue, encoding: JsonValue) -> Any:  # noqa: ANN401
+    """Read a field. Its encoding is that of its bytes, or else a list with its ``_types_in``."""
+    if isinstance(encoding, list):
+        return _with_types(value, encoding[0])
+    field = model.model_fields.get(name)
     # In a list, because pydantic takes no config for a type that has its own.
-    kind: Any = list[model.model_fields[name].annotation]
-    adapter = TypeAdapter[list[Any]](kind, config=ConfigDict(val_json_bytes=encoding))
+    kind: Any = list[field.annotation if field else Any]
+    config = ConfigDict(val_json_bytes=cast("Literal['utf8', 'base64']", encoding))
+    adapter = TypeAdapter[list[Any]](kind, config=config)
     return adapter.validate_json(json.dumps([value]), by_alias=False, by_name=True)[0]
+
+
+def _types_in(value: object) -> JsonValue:
+    """The shape of a value's JSON, with the name of a type in place of each leaf."""
+    if isinstance(value, dict):
+        return {str(name): _types_in(item) for name, item in cast("dict[object, object]", value).items()}
+    if isinstance(value, list):
+        return [_types_in(item) for item in cast("list[object]", value)]
+    return type(value).__name__
+
+
+def _with_types(value: JsonValue, types: JsonValue) -> object:
+    match value, types:
+        case dict(), dict():
+            return {name: _with_types(item, types.get(name)) for name, item in value.items()}
+        case list(), list():
+            return list(map(_with_types, value, types, strict=True))
+        case _, str() if types in _STANDARD_TYPES:
+            return TypeAdapter[object](_STANDARD_TYPES[types]).validate_python(value)
+        case _:
+            return value

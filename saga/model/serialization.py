@@ -10,10 +10,12 @@ The module also has the canonical JSON from which digests and signatures are mad
 import json
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from json.encoder import encode_basestring
 from operator import methodcaller
+from typing import cast
 
 import rfc8785
 from pydantic import BaseModel, JsonValue, ValidationError
@@ -59,7 +61,26 @@ def dump_args(args: BaseModel) -> JsonObject:
     complete = args.model_dump(mode="json", by_alias=False, round_trip=True)
     given = args.model_dump(mode="json", by_alias=False, round_trip=True, exclude_unset=True)
     _drop_omitted(complete, given)
+    sort_sets(complete, args)
     return complete
+
+
+def sort_sets(dumped: JsonValue, value: object) -> None:
+    """Sort the lists that stand for sets in a value's JSON. Otherwise another process would not recognize its call."""
+    match dumped, value:
+        case dict(), Mapping():
+            parts = zip(dumped.values(), cast("Mapping[object, object]", value).values(), strict=False)
+        case dict(), _:
+            parts = [(item, getattr(value, name, None)) for name, item in dumped.items()]
+        case list(), Collection():
+            parts = zip(dumped, cast("Collection[object]", value), strict=False)
+        case _:
+            return
+    for item, part in parts:
+        sort_sets(item, part)
+    # Integers have the same order in every process, and stored ``once_per`` claims have that order.
+    if isinstance(dumped, list) and isinstance(value, AbstractSet) and set(map(type, dumped)) != {int}:
+        dumped.sort(key=canonical)
 
 
 def load[ModelT: BaseModel](model: type[ModelT], stored: JsonValue) -> ModelT:
@@ -100,6 +121,9 @@ def difference(stored: JsonValue, read: JsonValue, path: str = "", *, values: bo
             return _difference_of_objects(stored, read, path, values=values)
         case list(), list() if len(stored) == len(read):
             return "" if _has_each_item(stored, read, values=values) else _changed(path)
+        case int() | float(), str() if str(stored).removesuffix(".0") == read:
+            # pydantic does not validate a default, so ``tip: Decimal = 0`` is stored as 0, and read as "0".
+            return ""
         case _:
             return _changed(path) if values and stored != read else ""
 
@@ -117,7 +141,7 @@ def _difference_of_objects(stored: JsonObject, read: JsonObject, path: str, *, v
 
 
 def _has_each_item(stored: list[JsonValue], read: list[JsonValue], *, values: bool) -> bool:
-    """Whether each stored item is read, at any position. Each process writes a set in another order."""
+    """Whether each stored item is read, at any position. Each process has another order for a set."""
     for item, at_same_position in zip(stored, read, strict=True):
         # The same position is tried first, or a list in its usual order would take quadratic time.
         if not difference(item, at_same_position, values=values):
@@ -133,20 +157,6 @@ def _lost(path: str) -> str:
 
 def _changed(path: str) -> str:
     return f"the recorded {path.removesuffix('.') or 'value'} is now read as something else"
-
-
-def check_result(result: BaseModel, stored: JsonObject) -> None:
-    """Raise ``ValueError`` if a result changes when loaded from ``stored``, so that its undo would get other values."""
-    model = type(result)
-    loaded = load(model, stored)
-    if loaded == result:
-        return
-
-    # An untyped field may get a list for a tuple. That is harmless, since it is the same JSON. But equal JSON proves
-    # nothing if the model leaves fields out of its JSON.
-    excludes_fields = any(field.exclude for field in model.model_fields.values())
-    if excludes_fields or loaded.model_dump(mode="json", by_alias=False) != stored:
-        raise ValueError(f"{model.__name__} changes when it is saved as JSON and loaded again")
 
 
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:

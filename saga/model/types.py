@@ -111,7 +111,10 @@ OnBehalfOf = Annotated[Principal, Field(exclude_if=lambda principal: principal =
 """A ``Principal`` field that is not serialised when anonymous, to save space in every stored step."""
 
 RecordedContext = tuple[tuple[str, str], ...]
-"""The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
+"""The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded.
+
+It also has the time zones of the call's arguments.
+"""
 
 
 class ObjectSnapshot(FrozenModel):

@@ -33,8 +33,9 @@ from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
 from countermand.saga.pipeline.inner_calls import OuterAttempt, outer_attempt
-from countermand.tools.adapters.result_serialization import as_json
+from countermand.tools.adapters.result_serialization import as_json, holds_iterator
 from countermand.tools.adapters.saga_tool import block_scope, reading_for_saga
+from countermand.tools.adapters.time_zones import ZONE_OF, with_zones
 from countermand.tools.callbacks import Function
 from countermand.tools.results import held_result
 
@@ -78,8 +79,11 @@ class CapturedCallContext:
     _held: _CapturedResult | None = None
 
     def hold(self, result: object) -> None:
-        """Keep the call's result for its undo: no record is as exact as the object itself."""
-        self._held = _CapturedResult(result, as_json(result))
+        """Keep the call's result for its undo: no record is as exact as the object itself.
+
+        Nothing shows whether a generator or a cursor has moved on since, so an undo never gets one.
+        """
+        self._held = None if holds_iterator(result) else _CapturedResult(result, as_json(result))
 
     def held(self) -> list[object]:
         """Return ``[result]`` if the undo should get the object that the call returned, and ``[]`` for the record.
@@ -132,6 +136,8 @@ class CapturedCallContext:
         settings: dict[str, object] = {}
         variable_values: dict[str, object] = {}
         for recorded_name, text in recorded:
+            if recorded_name.startswith(ZONE_OF):
+                continue
             name = recorded_name.removeprefix(_SETTING)
             value = _placeholder_for(name) if text == _NOT_RECORDED else json.loads(text)
             if recorded_name.startswith(_SETTING):
@@ -251,7 +257,7 @@ def _in_call_context[T](
                 stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
             stack.enter_context(reading_for_saga())
             stack.enter_context(checked(context.writes))
-            return await function(call, *arguments)
+            return await function(call, *with_zones(arguments, call.context))
 
     return run
 

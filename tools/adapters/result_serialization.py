@@ -10,6 +10,7 @@ without a return annotation, that gives::
     Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
     an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
     an open connection   its text                 None: only the process that has the object can undo the call
+    a cursor             its text                 None: no undo gets it, since the caller may have used it up
     (it was lost)        what a probe has found   ["found", ""]
 
 With an annotation such as ``-> Decimal`` or ``-> tuple[int, str]``, pydantic rebuilds the exact value from the JSON
@@ -127,10 +128,8 @@ class AnyResultSerializer(ResultSerializer):
         exact = _as_literal(value) or packed
         if exact is None:
             with suppress(Exception):
-                if not _holds_iterator(value):
-                    fields = _as_fields(json.loads(to_json(value, fallback=_converted)))
-                # An undo can use the other fields of a dict, but must not take an iterator's text for its items.
-                exact = None if isinstance(value, Iterator) else [_CONVERTED, ""]
+                fields = _as_fields(json.loads(to_json(_without_iterators(value), fallback=_converted)))
+                exact = [_CONVERTED, ""]
         return UntypedResult.model_validate({**fields, EXACT_VALUE: exact})
 
     @override
@@ -307,11 +306,11 @@ def _classes_in(value: object) -> Iterator[type]:
     """Yield the classes of the models, dataclasses, enums and similar objects in a value, recursively."""
     if _is_restored(type(value)):
         yield type(value)
-    for part in _parts_of(value):
+    for part in parts_of(value):
         yield from _classes_in(part)
 
 
-def _parts_of(value: object) -> Iterable[object]:
+def parts_of(value: object) -> Iterable[object]:
     """The values within a container, a model or a dataclass."""
     if isinstance(value, Mapping):
         return [*cast("Mapping[object, object]", value).items()]
@@ -322,11 +321,20 @@ def _parts_of(value: object) -> Iterable[object]:
     return [value.arg] if isinstance(value, Send) else ()
 
 
-def _holds_iterator(value: object) -> bool:
+def holds_iterator(value: object) -> bool:
     """Whether a value has a generator, a cursor or an open file in it, which pydantic would read to its end."""
     if type(value) in _SCALARS:
         return False
-    return isinstance(value, Iterator) or any(map(_holds_iterator, _parts_of(value)))
+    return isinstance(value, Iterator) or any(map(holds_iterator, parts_of(value)))
+
+
+def _without_iterators(value: object) -> object:
+    """A dict without the fields that have an iterator. Raises ``TypeError`` for any other value that has one."""
+    if not holds_iterator(value):
+        return value
+    if not isinstance(value, dict):
+        raise TypeError("its items can be read only once")
+    return {name: inner for name, inner in cast("dict[object, object]", value).items() if not holds_iterator(inner)}
 
 
 def _is_restored(kind: type[object]) -> bool:
@@ -338,7 +346,7 @@ def _is_restored(kind: type[object]) -> bool:
 def as_json(value: object) -> JsonValue:
     """Convert any value to JSON, using text for whatever JSON can't represent. No iterator in it is consumed."""
     try:
-        if _holds_iterator(value):
+        if holds_iterator(value):
             if not isinstance(value, dict):
                 return ascii(value)
             return {str(name): as_json(inner) for name, inner in cast("dict[object, object]", value).items()}

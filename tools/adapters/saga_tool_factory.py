@@ -31,7 +31,7 @@ from countermand.saga.model.ids import is_key
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JSON_OBJECT, StepContext
+from countermand.saga.model.types import JSON_OBJECT, EffectKind, StepContext
 from countermand.tools import name_index
 from countermand.tools.adapters.call_context import on_application_loop, with_call_context
 from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
@@ -84,6 +84,11 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
     """Derive a specification with only the call from a LangChain tool, and hide the parameters that a step fills."""
     _check_is_not_method(tool)
     code = code_of(tool)
+    is_generator = inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code)
+    if is_generator and declared.effect is not EffectKind.READ:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} is a generator, whose effect would come after its step or never: return a list"
+        )
     hints = hints_of(code)
     argument_names = _argument_names(tool)
     _check_config_argument(tool, argument_names, hints)
@@ -216,9 +221,8 @@ def _as_tool(target: BaseTool | Function) -> BaseTool:
 
     if inspect.isclass(target):
         raise ToolDeclarationError(f"{target.__name__} is a class: declare a function, or an instance of a tool")
-    is_generator = inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target)
-    if not inspect.isroutine(target) or is_generator:
-        raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
+    if not inspect.isroutine(target):
+        raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function")
 
     # LangChain takes the description from the docstring, and rejects a function that has neither.
     description = None if target.__doc__ else target.__name__
@@ -347,7 +351,7 @@ def record_result(call: Call, classifier: OutcomeClassifier) -> BaseModel:
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
     if "undo" in classifier.options and is_unrecordable:
         logging.getLogger("countermand").warning(
-            "a result of type %s can't be recorded, so only an undo in this process gets it: return JSON",
+            "a result of type %s can't be recorded, so its undo may not get it: return JSON",
             type(call.result).__name__,
         )
     return recorded

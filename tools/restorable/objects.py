@@ -56,7 +56,7 @@ class ObjectReadResult(NamedTuple):
     Attributes:
         fields: The fields that are compared, as JSON; None if the object does not exist.
         version: The object's version, if the tool declares a field for that.
-        returned: All fields, also those that are not compared, with the types that ``read`` has given them.
+        returned: The same fields, with the names and types that ``read`` has given them.
     """
 
     fields: JsonObject | None
@@ -87,7 +87,8 @@ class ObjectReader:
                 raise ToolRefused(for_developer(f"the object has no field {name!r}", f"read returns {[*fields]}"))
             # The version changes with every write, also with the undo's, so it is never compared.
             version = fields.pop(name)
-        return ObjectReadResult(fields, version, _by_name(returned))
+        as_returned = {name: value for name, value in _by_name(returned).items() if name != self._version_field}
+        return ObjectReadResult(fields, version, as_returned)
 
     async def read_until(self, call: Call, is_visible: Callable[[ObjectReadResult], bool]) -> ObjectReadResult:
         """Read until a write is visible, for a few seconds at most. Returns the last result."""

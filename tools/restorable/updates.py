@@ -447,8 +447,9 @@ def _unseen_fields(intended: JsonObject, fields: JsonObject | None) -> list[str]
 
 def _why_not_restorable(observed: ObjectReadResult) -> str:
     """What keeps ``write`` from putting an object back exactly as it was read; empty if nothing does."""
-    for name in observed.fields or {}:
-        value = observed.returned.get(name)
+    for name, value in observed.returned.items():
+        if not is_json({name: None}):
+            return f"the name {name!r} is not a text: convert it in read and write"
         if not is_json(value):
             return f"{name or 'the value'} ({type(value).__name__}) is not plain JSON: convert it in read and write"
     return ""

@@ -12,13 +12,12 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import NoReturn
+from typing import NoReturn, cast
 from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
 from pydantic import ValidationError
-from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.calls.composite_call import track_composite_call
 from countermand.agents.langgraph.calls.local_read import LocalRead, record_possible_effect
@@ -27,6 +26,7 @@ from countermand.agents.langgraph.calls.task_context import CompositeCall, TaskC
 from countermand.agents.langgraph.calls.tool_runner import running_tool
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.table.rows import CallSite
+from countermand.agents.langgraph.tool_arguments import comparable_json
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.audit.entries import digest
@@ -295,7 +295,7 @@ class CallScope:
         own_task = self.task(invocation.config)
         # A graph that is not wrapped may still read.
         task = own_task or self.block
-        args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
+        args = cast("JsonObject", comparable_json(invocation.chosen))
         task.show_messages(transaction)
 
         is_inner = task.composite_call_of(invocation) is not None

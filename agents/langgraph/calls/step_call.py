@@ -65,6 +65,7 @@ from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaRe
 from countermand.tools import name_index
 from countermand.tools.adapters.internals import code_of
 from countermand.tools.adapters.saga_tool import ToolInvocation
+from countermand.tools.adapters.time_zones import zones_in
 from countermand.tools.declaration import alternatives_in
 
 
@@ -543,6 +544,7 @@ class StepCall:
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)
         edit = answer.decision if answer and isinstance(answer.decision, EditDecision) else None
+        context = self._code.context.recorded(engine.activities.listed, transaction.saga_client.start.principal)
 
         return CallDetails(
             identity=self._record.identity,
@@ -552,7 +554,7 @@ class StepCall:
             traceparent=traceparent_of(transaction.span),
             seen=transaction.reads.state_for(self._tool, args),
             reason=answer.decision.message if answer and isinstance(answer.decision, ReviewDecision) else "",
-            context=self._code.context.recorded(engine.activities.listed, transaction.saga_client.start.principal),
+            context=context + zones_in(self._invocation.chosen),
             is_edited=edit is not None,
             unwritten=edit.unwritten(args) if edit else (),
             ask=REPEAT if may_repeat_residual else None,

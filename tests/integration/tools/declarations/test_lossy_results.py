@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Callable
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -12,8 +12,8 @@ from langgraph.func import entrypoint
 from langgraph.types import Command, interrupt
 from pydantic import BaseModel, Field, PlainSerializer
 
-from countermand import Call, Countermand, TenantScope, compensable
-from tests.integration.tools.declarations.support import rolled_back_after
+from countermand import Call, Countermand, compensable
+from tests.integration.tools.declarations.support import revoked, rolled_back_after
 from tests.support.own_graphs import GO, THREAD
 
 PDF = b"%PDF\xff\xfe"
@@ -79,10 +79,73 @@ async def test_a_revocation_gets_no_field_that_has_changed(
     sold: list[int] = []
     sell = seller(sold, lambda ticket: getattr(ticket, field))
 
-    async with Countermand(sell, name=uuid.uuid4().hex, settings=sagas.settings) as own:
-        async with own.transaction() as saga:
-            assert await sell.ainvoke({}) is TICKET
-        await (await own.client()).get_workflow_handle(saga.id).result()
-        report = await own.arevoke(saga.id, by="ada", reason="not needed", scope=TenantScope())
+    report = await revoked(sagas, sell)
 
     assert (report.state, sold) == (state, left)
+
+
+class Flight(BaseModel):
+    id: int
+
+
+class Hotel(BaseModel):
+    id: int
+
+
+class Booking(BaseModel, extra="allow"):
+    item: Flight | Hotel | None = None
+    line: dict = {}
+
+
+class GroupBooking(Booking):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("booking", "state"),
+    [
+        (Booking(item=Flight(id=1)), "compensated"),
+        (Booking(item=Hotel(id=1)), "needs_attention"),
+        (Booking(line={"id": uuid.UUID(int=7), "seat": (1, "A"), "prices": [Decimal("9.90")]}), "compensated"),
+        (Booking(line={"at": datetime(2030, 5, 1, tzinfo=UTC)}, tags={"late"}), "compensated"),
+        (Booking(line={1: "A"}), "needs_attention"),
+        (GroupBooking(item=Flight(id=1)), "compensated"),
+    ],
+    ids=repr,
+)
+async def test_a_revocation_gets_an_equal_result_or_fails(sagas: Countermand, booking: Booking, state: str) -> None:
+    cancelled = []
+
+    def cancel(call: Call[Booking]) -> None:
+        if call.result.item or call.result.line:
+            cancelled.append(call.result)
+
+    @compensable(undo=cancel)
+    def book() -> Booking:
+        return booking
+
+    report = await revoked(sagas, book)
+
+    assert (report.state, cancelled) == (state, [booking] if state == "compensated" else [])
+
+
+@pytest.mark.parametrize(
+    ("result_of", "ids_in"),
+    [
+        (lambda ids: ids, lambda result: result),
+        (lambda ids: {"ids": ids}, lambda result: result["ids"]),
+        (lambda ids: [ids], lambda result: result[0]),
+    ],
+    ids=["bare", "in a dict", "in a list"],
+)
+def test_an_undo_gets_no_iterator_that_the_caller_has_used_up(sagas: Countermand, result_of, ids_in) -> None:
+    held = set()
+
+    @compensable(undo=lambda call: held.difference_update(ids_in(call.result)), refusals=())
+    def reserve():
+        held.update({1, 2})
+        return result_of(iter([1, 2]))
+
+    report = rolled_back_after(sagas, lambda: list(ids_in(reserve())))
+
+    assert (report.state, held) == ("needs_attention", {1, 2})

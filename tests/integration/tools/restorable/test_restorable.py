@@ -293,7 +293,7 @@ def test_sagas_that_change_one_object_take_turns(sagas: Countermand, tracker: Tr
     assert (states, tracker.state()) == (["compensated"] * 2, Tracker().state())
 
 
-@pytest.mark.parametrize("value", [None, object(), {"title": Decimal(1)}, {"title": "x" * 300_000}])
+@pytest.mark.parametrize("value", [None, object(), {"title": Decimal(1)}, {1: "free"}, {"title": "x" * 300_000}])
 def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker: Tracker, value: object) -> None:
     edit = tracker.editing(read=lambda _: value)
 
