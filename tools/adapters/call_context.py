@@ -36,7 +36,7 @@ from countermand.saga.pipeline.inner_calls import OuterAttempt, outer_attempt
 from countermand.tools.adapters.result_serialization import as_json, holds_iterator
 from countermand.tools.adapters.saga_tool import block_scope, reading_for_saga
 from countermand.tools.adapters.time_zones import ZONE_OF, with_zones
-from countermand.tools.callbacks import Function
+from countermand.tools.callbacks import Function, awaited
 from countermand.tools.results import held_result
 
 UndoContextKeys = tuple[ContextVar[Any] | str, ...]
@@ -362,9 +362,7 @@ async def _await_on_application_loop(work: Awaitable[object]) -> object:
     if loop is None or not loop.is_running() or not await _responds(loop):
         return await work
 
-    # ``run_coroutine_threadsafe`` takes only coroutines, and ``wait_for`` makes one of any awaitable.
-    coroutine = asyncio.wait_for(work, timeout=None)
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(awaited(work), loop))
 
 
 async def _responds(loop: asyncio.AbstractEventLoop) -> bool:

@@ -169,6 +169,27 @@ def test_an_undo_that_exits_is_retried_and_the_rollback_continues(sagas: Counter
     assert (report.state, servers) == ("compensated", set())
 
 
+async def test_an_undo_that_exits_does_not_end_the_applications_loop(sagas: Countermand) -> None:
+    servers: set[str] = set()
+    exit_codes = [1]
+
+    async def destroy(_call: Call) -> None:
+        if exit_codes:
+            sys.exit(exit_codes.pop())
+        servers.clear()
+
+    @compensable(undo=destroy)
+    async def create() -> None:
+        servers.add("a")
+
+    with pytest.raises(SagaRolledBack):  # noqa: PT012
+        async with sagas.transaction():
+            await create()
+            raise RuntimeError("a later step fails")
+
+    assert not servers
+
+
 def test_another_object_of_the_application_keeps_its_undo_context(sagas: Countermand) -> None:
     tenant = ContextVar("tenant", default="main")
     rows = {"main": ["lamp"], "acme": []}
