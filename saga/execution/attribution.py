@@ -40,7 +40,8 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
     """Take a step's probe lock, and record what its probe shows before the call.
 
     Raises:
-        ToolBusy: An equal call has kept the lock for longer than an attempt and its recovery take.
+        ToolBusy: An equal call has kept the lock for longer than an attempt and its recovery take, or the database
+            is unavailable until this call's recovery deadline.
         CancelledError: The step was stopped.
     """
     lock = _probe_lock_of(step)
@@ -51,7 +52,13 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
             return
     # The holder may be a batch's line, or past its pivot. Its fault must not fail this call.
     longest_recovery = timeout_past_pivot(ledger.options.lock_timeout) + step.tool.late_window(step.call)
-    hidden_until = await ledger.locks.acquire_probe_lock(step, lock, step.tool.timeout + longest_recovery)
+    outage_timeout = ledger.options.lock_timeout
+    if ledger.pivoted and step.client_options.can_finish_later:
+        # The saga can't roll back any more, so a refusal would need an operator.
+        outage_timeout = timeout_past_pivot(outage_timeout)
+    hidden_until = await ledger.locks.acquire_probe_lock(
+        step, lock, within=step.tool.timeout + longest_recovery, outage_timeout=outage_timeout
+    )
 
     hidden_for = hidden_until - workflow.now() if hidden_until else timedelta()
     earlier = None

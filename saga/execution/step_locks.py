@@ -8,7 +8,7 @@ The locks are rows in a table (``saga/locks``). A saga asks for them through a l
 """
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -63,6 +63,7 @@ _ONCE = RetryPolicy(maximum_attempts=1)
 _RELEASE_TIMEOUT = timedelta(seconds=3)
 """How long an unavailable database, or a lost worker, may delay the end of a saga."""
 
+_NO_RESPONSE = "busy: the database of the locks is not available; try again later"
 
 _NamesByStep = dict[str, tuple[str, ...]]
 """The names of some locks, by the id of the step that needs them."""
@@ -73,12 +74,14 @@ class _PendingLockRequest:
     """A request that a step waits for, and its latest response.
 
     Attributes:
+        outage_timeout: How long it waits for a database that does not respond.
         is_signalled: Whether one of its locks was released since it was last sent.
         is_slow: Whether a local activity got no response in its short time. Regular activities then repeat it.
     """
 
     request: LockRequest
     step_no: int
+    outage_timeout: timedelta
     response: LockResponse = UNANSWERED
     is_signalled: bool = False
     is_slow: bool = False
@@ -136,7 +139,7 @@ class StepLocks:
 
         request = _request_for(call, names, within).model_copy(update={"waited": used})
         try:
-            grant = await self._wait(request, call)
+            grant = await self._wait(request, call, outage_timeout=within)
             await _outwait_late_request(max([grant.left, *self._own_late_requests(wanted)]), within - used)
         except ToolBusy, asyncio.CancelledError:
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
@@ -174,19 +177,25 @@ class StepLocks:
         """Whether a step of this workflow holds a probe lock, or waits for it."""
         return name in self._probe_locks.values()
 
-    async def acquire_probe_lock(self, step: SagaStep, name: str, within: timedelta) -> datetime | None:
-        """Take the lock at which equal calls take turns (``attribution.py``). Raises ``ToolBusy`` after ``within``.
+    async def acquire_probe_lock(
+        self, step: SagaStep, name: str, *, within: timedelta, outage_timeout: timedelta
+    ) -> datetime | None:
+        """Take the lock at which equal calls take turns (``attribution.py``).
 
         Its owner is the step, not the saga. A step waits for no other lock afterwards, so it can't deadlock.
 
         Returns:
             Until when a lookup may miss the effect of an earlier holder, if it may.
+
+        Raises:
+            ToolBusy: One holder has kept the lock for ``within``, or the database is down for ``outage_timeout``.
         """
         self._probe_locks[step] = name
         owner = probe_lock_owner(step.call)
         request = _request_for(step.call, {owner: (name,)}, within)
         hidden_for = step.tool.timeout + step.tool.late_window(step.call)
-        response = await self._wait(request.model_copy(update={"owner": owner, "hidden_for": hidden_for}), step.call)
+        request = request.model_copy(update={"owner": owner, "hidden_for": hidden_for})
+        response = await self._wait(request, step.call, outage_timeout=outage_timeout)
         return response.hidden_until
 
     def release_probe_lock(self, step: SagaStep, *, is_visible: bool = False) -> None:
@@ -216,10 +225,10 @@ class StepLocks:
     def _has_delivered_releases(self) -> bool:
         return all(task.done() for task in self._releasing)
 
-    async def _wait(self, request: LockRequest, call: StepContext) -> LockResponse:
+    async def _wait(self, request: LockRequest, call: StepContext, *, outage_timeout: timedelta) -> LockResponse:
         """Ask for locks until they are granted, and return the grant. Raises ``ToolBusy``."""
         workflow.set_signal_handler(LOCK_IS_FREE, self._lock_is_free)
-        pending = _PendingLockRequest(request, call.step_no)
+        pending = _PendingLockRequest(request, call.step_no, outage_timeout)
         self._open[request.id] = pending
         try:
             await _wait_for_decision(pending)
@@ -248,7 +257,7 @@ def _request_for(call: StepContext, names: _NamesByStep, timeout: timedelta) -> 
 
 async def _wait_for_decision(pending: _PendingLockRequest) -> None:
     """Repeat a request until it is decided, or has waited for its timeout: for one holder, or for the database."""
-    await _ask(pending)
+    await _ask_despite_outage(pending)
     left_for_outage = pending.request.timeout
     while not pending.is_decided:
         # The time left comes from a response, since a replay may advance this workflow's clock differently around a
@@ -259,25 +268,44 @@ async def _wait_for_decision(pending: _PendingLockRequest) -> None:
             left_for_outage = timedelta()
         if left <= timedelta():
             return
-        await _wait_for_grant(pending, left)
+        await _repeat(_ask_despite_outage, pending, until=lambda: pending.is_decided, within=left)
 
 
-async def _wait_for_grant(pending: _PendingLockRequest, within: timedelta) -> None:
-    """Repeat a request until it is decided, for up to ``within``.
+async def _ask_despite_outage(pending: _PendingLockRequest) -> None:
+    """Send a request. Raises ``ToolBusy`` if the database is down for an ``outage_timeout`` shorter than its own.
+
+    Say a call would wait 25 minutes for an equal one. Each outage in that time still gets only 30 seconds.
+    """
+    await _ask(pending)
+    ends_sooner = pending.response == UNANSWERED and pending.outage_timeout < pending.request.timeout
+    if ends_sooner and workflow.patched("an outage of the locks has its own deadline"):
+        await _repeat(_ask, pending, until=lambda: pending.response != UNANSWERED, within=pending.outage_timeout)
+        if pending.response == UNANSWERED:
+            raise ToolBusy(_NO_RESPONSE)
+
+
+async def _repeat(
+    ask: Callable[[_PendingLockRequest], Awaitable[None]],
+    pending: _PendingLockRequest,
+    *,
+    until: Callable[[], bool],
+    within: timedelta,
+) -> None:
+    """Repeat a request until a condition holds, for up to ``within``.
 
     It is also repeated without a signal now and then, because a holder that has ended without a release sends none.
     """
     timeout = asyncio.create_task(workflow.sleep(within, summary="waits for a lock"))
     try:
         waited = timedelta()
-        while not pending.is_decided and not timeout.done():
+        while not until() and not timeout.done():
             # Each request adds events to the history, so the pauses of a long wait grow.
             first = _HOLDER_CHECK_INTERVAL * pending.response.ahead
             pause = Backoff(first.total_seconds(), factor=1.25).after_waiting(waited)
             waited += pause
             await wait_until(lambda: pending.is_signalled or timeout.done(), within=pause, summary="checks the holder")
             # This asks after the timeout too, so that a call is never refused for a holder that is gone.
-            await _ask(pending)
+            await ask(pending)
     finally:
         timeout.cancel()
 
@@ -323,7 +351,7 @@ def _check_granted(response: LockResponse, call: StepContext, within: timedelta)
     if response.state == "granted":
         return
     if response.state == "unanswered":
-        raise ToolBusy("busy: the database of the locks is not available; try again later")
+        raise ToolBusy(_NO_RESPONSE)
     # Only the log names the holder. A model reads the error, and the holder may be another user's saga.
     workflow_logger.warning(
         "saga %s gave up waiting for a lock that saga %s holds: finish or stop that one, or let the tool's locks= "
