@@ -36,8 +36,15 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
+from countermand.saga.audit.watermarks import WatermarkStore
 from countermand.saga.history.temporal_queries import count_workers, if_found, start_marker
-from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable, WrongDatabase
+from countermand.saga.model.errors import (
+    AuditError,
+    AuditLogRewound,
+    CountermandError,
+    TemporalUnreachable,
+    WrongDatabase,
+)
 from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
@@ -231,7 +238,7 @@ async def collect(settings: Settings, endpoints: ServerEndpoints, release: Local
         free_bytes=shutil.disk_usage(_nearest_existing(settings.state_folder)).free,
         readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _GROUP_AND_OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
-        audit_problem=_audit_problem(settings),
+        audit_problem=_lost_writes(settings, endpoints.namespace) or _audit_problem(settings),
         simulator_problem=await _simulator_problem(settings, endpoints),
         lost_heads=_lost_heads(settings),
         unknown_variables=unknown_variables(),
@@ -423,6 +430,20 @@ def _audit_problem(settings: Settings) -> str:
                 open_database(location, schema, create=False).dispose()
     except AuditError as error:
         return str(error)
+    return ""
+
+
+def _lost_writes(settings: Settings, namespace: str) -> str:
+    """Return the error with which writers refuse a database that has gone back in time; empty if they don't."""
+    # Other checks report a database that can't be used. Another user's watermarks may be unreadable.
+    with suppress(AuditError, OSError):
+        engine = open_database(log_location(settings), LOG_SCHEMA, create=False)
+        try:
+            WatermarkStore(settings.state_folder).check_namespace(engine, namespace)
+        except AuditLogRewound as error:
+            return str(error)
+        finally:
+            engine.dispose()
     return ""
 
 

@@ -1,5 +1,8 @@
 """The facts of real servers: a new namespace, the same one after ``admin setup``, and servers that are away."""
 
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -7,11 +10,13 @@ import pytest
 from temporalio.client import Client
 
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.runtime.databases import open_shared_database
 from countermand.runtime.doctor.checks import DoctorStatus, diagnose
 from countermand.runtime.doctor.facts import LocalReleaseFacts, clock_ahead, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import run_workers
-from countermand.saga.audit.keys import KEY_FILE
+from countermand.saga.audit.keys import KEY_FILE, create_development_key
+from countermand.saga.model.errors import AuditLogRewound
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
@@ -66,6 +71,41 @@ async def test_servers_that_do_not_respond_are_findings(tmp_path: Path) -> None:
 
     assert found["temporal"] == "Temporal does not respond at 127.0.0.1:1"
     assert found["redis"].startswith("redis://…@127.0.0.1:1/0 can't be used (ConnectionError: ")
+
+
+async def test_lost_writes_are_a_finding_wherever_a_writer_would_stop(tmp_path: Path) -> None:
+    def machine(name: str) -> Settings:
+        create_development_key(tmp_path / name)
+        servers = {"temporal_host": "127.0.0.1:1", "redis_url": "redis://127.0.0.1:1/0"}
+        return Settings(state_folder=tmp_path / name, audit_database=str(live), **servers)
+
+    def copy(source: Path, target: Path) -> None:
+        with closing(sqlite3.connect(source)) as original, closing(sqlite3.connect(target)) as copied:
+            original.backup(copied)
+
+    async def alarmed() -> list[str]:
+        found = {each.state_folder.name: await problems(each) for each in machines}
+        return [name for name in found if "has gone back in time" in found[name].get("audit log", "")]
+
+    live = tmp_path / "audit.db"
+    machines = [machine("application"), machine("operator")]
+    writer = replace(open_shared_database(machines[0]), namespace=machines[0].namespace)
+    await writer.epoch()
+    copy(live, tmp_path / "backup.db")
+    await writer.epoch()
+    assert await alarmed() == []
+
+    copy(tmp_path / "backup.db", live)
+    assert await alarmed() == ["application"]
+
+    with pytest.raises(AuditLogRewound):
+        await writer.epoch()
+    assert await alarmed() == ["application", "operator"]
+
+    await writer.end_epoch()
+    await writer.epoch()
+    assert await alarmed() == []
+    writer.engine().dispose()
 
 
 async def test_invalid_settings_of_temporal_are_a_finding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
