@@ -19,14 +19,13 @@ from pathlib import Path
 from typing import NamedTuple, override
 
 from pydantic import Field, ValidationError
-from sqlalchemy import Connection, Engine, bindparam, select
+from sqlalchemy import Connection, bindparam, select
 
 from countermand._files import make_private_folder
 from countermand.saga.audit.chain import AuditReceipt, TreeHead, canonical_json, sha256
-from countermand.saga.audit.database import MerkleNodeRow, NamespaceRow, ReceiptRow, TreeHeadRow, WriterRow
+from countermand.saga.audit.database import MerkleNodeRow, ReceiptRow, TreeHeadRow
 from countermand.saga.model.errors import AuditLogRewound
 from countermand.saga.model.types import FrozenModel
-from countermand.saga.storage.database import reading
 
 RESTORES = "countermand/restore"
 """The pseudo saga id under which the log stores the entries that declare a restore."""
@@ -115,23 +114,6 @@ class WatermarkStore:
         restore = connection.scalar(_LAST_RESTORE)
         if restore is None or AuditReceipt.model_validate_json(restore).time < watermark.time:
             raise AuditLogRewound(watermark.time)
-
-    def check_namespace(self, engine: Engine, namespace: str) -> None:
-        """Raise ``AuditLogRewound`` if this machine's next write of a namespace's shared rows would. It only reads."""
-        with reading(engine) as connection:
-            self.check(connection)
-            row = connection.execute(select(NamespaceRow.__table__).filter_by(name=namespace)).one_or_none()
-        if row is None:
-            return
-        if row.lost_until is not None:
-            raise AuditLogRewound(datetime.fromtimestamp(row.lost_until / 1_000_000, UTC))
-
-        # A writer commits before it keeps its count, so the snapshot must be newer than the file.
-        last = self.last_write_count(row.epoch)
-        with reading(engine) as connection:
-            writes = connection.scalar(select(WriterRow.writes).filter_by(id=last.writer)) or 0
-        if writes < last.writes:
-            raise AuditLogRewound(last.time)
 
     def _write(self, name: str, content: bytes) -> None:
         make_private_folder(self._folder)

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
-from sqlalchemy import Connection, Engine, delete, text, update
+from sqlalchemy import Connection, Engine, delete, select, text, update
 from temporalio.client import Client, Interceptor
 
-from countermand.saga.audit.database import NamespaceRow
+from countermand.saga.audit.database import NamespaceRow, WriterRow
 from countermand.saga.audit.watermarks import NO_WATERMARKS, WatermarkStore, WriteCount
 from countermand.saga.model.errors import AuditLogRewound, NoDatabase
 from countermand.saga.records.timestamps import EPOCH, microseconds
@@ -103,9 +103,30 @@ class SharedDatabase(Interceptor):
         """Lock the namespace's row, and return its epoch. On PostgreSQL, appends to the log don't wait for this."""
         values = {"name": self.namespace, "new_epoch": uuid.uuid4().hex}
         epoch, lost_until = connection.execute(_LOCK_NAMESPACE, values).one()
-        if lost_until is not None:
-            raise AuditLogRewound(EPOCH + timedelta(microseconds=lost_until))
+        _check_unmarked(lost_until)
         return epoch
+
+
+def check_for_lost_writes(engine: Engine, watermarks: WatermarkStore, namespace: str) -> None:
+    """Raise ``AuditLogRewound`` if this machine's next write would. This only reads."""
+    with reading(engine) as connection:
+        watermarks.check(connection)
+        row = connection.execute(select(NamespaceRow.__table__).filter_by(name=namespace)).one_or_none()
+    if row is None:
+        return
+    _check_unmarked(row.lost_until)
+
+    # A writer commits before it keeps its count, so the snapshot must be newer than the file.
+    last = watermarks.last_write_count(row.epoch)
+    with reading(engine) as connection:
+        writes = connection.scalar(select(WriterRow.writes).filter_by(id=last.writer)) or 0
+    if writes < last.writes:
+        raise AuditLogRewound(last.time)
+
+
+def _check_unmarked(lost_until: int | None) -> None:
+    if lost_until is not None:
+        raise AuditLogRewound(EPOCH + timedelta(microseconds=lost_until))
 
 
 def database_of(client: Client) -> SharedDatabase:

@@ -49,6 +49,7 @@ from countermand.saga.model.ids import queue_of_batches
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
+from countermand.saga.records.shared_database import check_for_lost_writes
 from countermand.saga.recovery.backup_restore import behind_their_records
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, janitor_health
 from countermand.saga.recovery.namespace import missing_search_attributes, retention
@@ -439,7 +440,7 @@ def _lost_writes(settings: Settings, namespace: str) -> str:
     with suppress(AuditError, OSError):
         engine = open_database(log_location(settings), LOG_SCHEMA, create=False)
         try:
-            WatermarkStore(settings.state_folder).check_namespace(engine, namespace)
+            check_for_lost_writes(engine, WatermarkStore(settings.state_folder), namespace)
         except AuditLogRewound as error:
             return str(error)
         finally:
