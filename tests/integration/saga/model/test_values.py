@@ -74,4 +74,4 @@ async def test_no_undo_receives_another_amount_than_its_call_returned(saga_env: 
     report = await saga_env.run_plan(PlannedStep(tool="send_with_fee", args={"payout": {"from": "a1"}}), refused)
 
     _, result = RECEIVED[report.id]
-    assert (hasattr(result, "source"), hasattr(result, "fee"), report.state) == (True, False, "compensated")
+    assert (result.source, result.fee, report.state) == ("a1", 500, "compensated")
