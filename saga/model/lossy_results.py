@@ -81,8 +81,12 @@ def _dump_by_field(model: type[BaseModel], result: BaseModel) -> JsonObject:
         # The effect has happened, so no error of a type or a comparison may lose its record.
         with suppress(Exception):
             value = getattr(result, name)
-            encodings = (of_bytes, [_types_in(value)])
-            exact[name] = next(each for each in encodings if _read_field(model, name, recorded[name], each) == value)
+            # No payload can hold a text that was cut within an emoji. Its field is kept, with U+FFFD in that place.
+            was_cut = recorded[name] != dumped[name]
+            for encoding in (of_bytes, [_types_in(value)]):
+                if _read_field(model, name, recorded[name], encoding) == value or was_cut:
+                    exact[name] = encoding
+                    break
     return {**recorded, EXACT_VALUE: exact}
 
 

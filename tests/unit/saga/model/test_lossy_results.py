@@ -53,3 +53,7 @@ def test_standard_values_are_restored_without_an_annotation(details) -> None:
 @given(nested(STANDARD | OTHER))
 def test_no_field_is_restored_as_another_value(details) -> None:
     assert dict(restored(Result(details=details))) in ({"number": 7, "details": details}, {"number": 7})
+
+
+def test_a_text_that_was_cut_within_an_emoji_keeps_its_field() -> None:
+    assert restored(Result(details={"id": 1, "note": "Thanks \ud83d"})).details == {"id": 1, "note": "Thanks \ufffd"}
