@@ -24,6 +24,7 @@ from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Queued
+from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import JsonObject
 from countermand.saga.workflows.messages import SagaReply
@@ -45,7 +46,7 @@ def restored(invocation: ToolInvocation, recorded: JsonObject, *, by_model: bool
         return _as_content(invocation, _RESULT_LOST)
     if call_id and runs_on_worker(definition.tool) and definition.tool.result is not UntypedResult:
         # The record is the JSON of the result's pydantic model, which is all that a language model needs.
-        return recorded
+        return {name: value for name, value in recorded.items() if name != EXACT_VALUE}
 
     result = definition.results.restore(load_result(definition.tool.result, recorded))
     message = message_in(result)
