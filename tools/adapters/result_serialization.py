@@ -312,8 +312,12 @@ def _classes_in(value: object) -> Iterator[type]:
 
 def parts_of(value: object) -> Iterable[object]:
     """The values within a container, a model or a dataclass."""
+    if type(value) in _SCALARS:
+        # Most values are, and the tests below are slow.
+        return ()
     if isinstance(value, Mapping):
-        return [*cast("Mapping[object, object]", value).items()]
+        mapping = cast("Mapping[object, object]", value)
+        return [*mapping, *mapping.values()]
     if isinstance(value, list | tuple | set | frozenset | deque | BaseModel):
         return cast("Iterable[object]", value)
     if dataclasses.is_dataclass(value):
