@@ -52,6 +52,11 @@ def test_an_undo_in_the_process_of_its_call_gets_every_field(sagas: Countermand)
     assert (report.state, sold, cancelled) == ("compensated", [], [TICKET])
 
 
+async def test_the_caller_gets_the_object_that_the_tool_has_returned(sagas: Countermand) -> None:
+    async with sagas.transaction():
+        assert await seller([], bool).ainvoke({}) is TICKET
+
+
 def test_a_resumed_run_gets_the_fields_that_were_recorded(sagas: Countermand) -> None:
     sold: list[int] = []
     sell = seller(sold, bool)
