@@ -26,7 +26,7 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, JsonValue, TypeAdapter
 from pydantic_core import to_json
 
-from countermand.saga.model.serialization import EXACT_VALUE, load, well_formed_texts
+from countermand.saga.model.serialization import EXACT_VALUE, load, well_formed, well_formed_texts
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 
 _SUBCLASS = "$class"
@@ -51,7 +51,8 @@ def dump_result(model: type[BaseModel], result: BaseModel) -> JsonObject:
 
 
 def _as_json(dumped: JsonValue) -> JsonObject:
-    return JSON_OBJECT.validate_python(well_formed_texts(dumped))
+    """The JSON as a payload carries it, where NaN and infinity are null."""
+    return JSON_OBJECT.validate_json(to_json(well_formed_texts(dumped), inf_nan_mode="null"))
 
 
 def _fields_of(result: BaseModel) -> dict[str, object]:
@@ -81,13 +82,27 @@ def _dump_by_field(model: type[BaseModel], result: BaseModel) -> JsonObject:
         # The effect has happened, so no error of a type or a comparison may lose its record.
         with suppress(Exception):
             value = getattr(result, name)
-            # No payload can hold a text that was cut within an emoji. Its field is kept, with U+FFFD in that place.
-            was_cut = recorded[name] != dumped[name]
             for encoding in (of_bytes, [_types_in(value)]):
-                if _read_field(model, name, recorded[name], encoding) == value or was_cut:
+                read = _read_field(model, name, recorded[name], encoding)
+                if read == value or read == _well_formed(value):
                     exact[name] = encoding
                     break
     return {**recorded, EXACT_VALUE: exact}
+
+
+def _well_formed(value: Any) -> Any:  # noqa: ANN401
+    """A value with U+FFFD where a text was cut within an emoji. No payload can hold that, and it is no other value."""
+    match value:
+        case str():
+            return well_formed(value)
+        case dict():
+            return {name: _well_formed(item) for name, item in cast("dict[object, object]", value).items()}
+        case list():
+            return list(map(_well_formed, cast("list[object]", value)))
+        case BaseModel():
+            return value.model_copy(update=_well_formed(dict(value)))
+        case _:
+            return value
 
 
 def load_result[ResultT: BaseModel](

@@ -18,7 +18,8 @@ from operator import methodcaller
 from typing import cast
 
 import rfc8785
-from pydantic import BaseModel, JsonValue, ValidationError
+from pydantic import BaseModel, JsonValue, RootModel, ValidationError
+from pydantic.fields import FieldInfo
 from pydantic_core import to_json
 
 from countermand.saga.model.types import JsonObject
@@ -68,10 +69,14 @@ def dump_args(args: BaseModel) -> JsonObject:
 def sort_sets(dumped: JsonValue, value: object) -> None:
     """Sort the lists that stand for sets in a value's JSON. Otherwise another process would not recognize its call."""
     match dumped, value:
+        case _, RootModel():
+            parts = [(dumped, cast("RootModel[object]", value).root)]
         case dict(), Mapping():
             parts = zip(dumped.values(), cast("Mapping[object, object]", value).values(), strict=False)
         case dict(), _:
-            parts = [(item, getattr(value, name, None)) for name, item in dumped.items()]
+            fields: Mapping[str, FieldInfo] = getattr(value, "__pydantic_fields__", {})
+            by_alias = {field.serialization_alias: getattr(value, name, None) for name, field in fields.items()}
+            parts = [(item, getattr(value, name, by_alias.get(name))) for name, item in dumped.items()]
         case list(), Collection():
             parts = zip(dumped, cast("Collection[object]", value), strict=False)
         case _:

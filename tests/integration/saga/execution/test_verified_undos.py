@@ -20,7 +20,6 @@ from countermand import (
     Countermand,
     PartlyDone,
     Pending,
-    SagaReport,
     SagaRolledBack,
     SagaState,
     ToolRefused,
@@ -35,20 +34,9 @@ from countermand.saga.audit.receipt_checks import read_leaf
 from countermand.saga.model.reports import ResidualStatus
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+from tests.support.rollbacks import rolled_back_after
 
 PROMPT = timedelta(milliseconds=300)
-
-
-def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaReport:
-    def run() -> None:
-        with sagas.transaction():
-            for call in calls:
-                call()
-            raise LookupError
-
-    with pytest.raises(SagaRolledBack) as raised:
-        run()
-    return raised.value.report
 
 
 @dataclass
@@ -99,7 +87,7 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
         refusals=(ToolRefused,),
     )(cloud.start)
 
-    rolled_back = roll_back(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
+    rolled_back = rolled_back_after(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
     report = await settled(await sagas.client(), rolled_back)
 
     assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), deletes)
@@ -122,7 +110,7 @@ async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sa
         cloud.start(idempotency_key)
         raise ToolException("no address is left")
 
-    report = await settled(await sagas.client(), roll_back(sagas, start))
+    report = await settled(await sagas.client(), rolled_back_after(sagas, start))
 
     assert (report.state, cloud.servers) == (SagaState.COMPENSATED, set())
 
@@ -141,7 +129,7 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
     )(cloud.start)
     looks = iter([False])
 
-    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
+    report = await settled(await sagas.client(), rolled_back_after(sagas, lambda: start("web")))
 
     assert (report.state, cloud.servers) == (SagaState.COMPENSATED, set())
 
@@ -156,7 +144,7 @@ async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Counterma
         refusals=(ToolRefused,),
     )(cloud.start)
 
-    first = roll_back(sagas, lambda: start("web"))
+    first = rolled_back_after(sagas, lambda: start("web"))
     report = await settled(await sagas.client(), first)
 
     assert (first.state, report.state, cloud.servers) == (SagaState.COMPENSATING, SagaState.COMPENSATED, set())
@@ -171,7 +159,7 @@ def test_reports_and_the_audit_log_tell_a_verified_undo_from_one_that_returned(s
         refusals=(ToolRefused,),
     )(cloud.start)
 
-    report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
+    report = rolled_back_after(sagas, lambda: desk.book("seat"), lambda: start("web"))
 
     with read_log(log_location(sagas.settings)) as log:
         entries = read_leaf(log.leaves_of(report.id)[0]).entries
@@ -228,7 +216,7 @@ def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, de
 def test_the_rest_of_such_a_call_may_stay_in_doubt(sagas: Countermand, desk: Desk) -> None:
     trips = Trips()
 
-    report = roll_back(sagas, lambda: desk.book("seat"), lambda: trips.tool("times_out")("flight+car"))
+    report = rolled_back_after(sagas, lambda: desk.book("seat"), lambda: trips.tool("times_out")("flight+car"))
 
     assert (trips.booked, desk.booked) == ({}, [])
     assert [residual.status for residual in report.residuals] == [ResidualStatus.IN_DOUBT]
@@ -249,7 +237,7 @@ def test_the_calling_process_undoes_with_the_very_result(sagas: Countermand) -> 
     def charge() -> Charge:
         return returned
 
-    assert (roll_back(sagas, charge).state, undone) == (SagaState.COMPENSATED, [CardCharge])
+    assert (rolled_back_after(sagas, charge).state, undone) == (SagaState.COMPENSATED, [CardCharge])
 
 
 class Handle:
@@ -272,7 +260,7 @@ def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
     def start(name: str) -> Handle:
         return Handle(cloud.start(name), padding)
 
-    report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
+    report = rolled_back_after(sagas, lambda: desk.book("seat"), lambda: start("web"))
 
     assert (report.state, cloud.servers, desk.booked) == (SagaState.COMPENSATED, set(), [])
     assert "return JSON" in caplog.text
@@ -304,7 +292,7 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
     def insert() -> Table:
         return table
 
-    report = roll_back(sagas, insert)
+    report = rolled_back_after(sagas, insert)
 
     assert (report.state, [step.outcome for step in report.steps]) == (SagaState.COMPENSATED, ["done"])
     assert (undone, "return JSON" in caplog.text) == ([id(table)], True)
@@ -321,7 +309,7 @@ def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Counterman
     def charge() -> str:
         return "pi_1"
 
-    assert (roll_back(sagas, charge).state, statuses) == (SagaState.COMPENSATED, [])
+    assert (rolled_back_after(sagas, charge).state, statuses) == (SagaState.COMPENSATED, [])
 
 
 def scribbler(notes: list[str]) -> list[Any]:

@@ -12,8 +12,9 @@ from countermand import Countermand, SagaRolledBack, SagaState, compensable, rea
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
 from tests.integration.cache.conftest import valkey
-from tests.support.composed_undos import UNDOS, roll_back
+from tests.support.composed_undos import UNDOS
 from tests.support.own_graphs import Desk, settings_for, simulated_settings
+from tests.support.rollbacks import rolled_back_after
 from tests.support.servers.redis_servers import RedisServer
 
 __all__ = ["valkey"]
@@ -97,6 +98,6 @@ def test_a_tool_keeps_to_its_rate_within_an_undo(undo: str, tmp_path: Path) -> N
 
     settings = simulated_settings(tmp_path).model_copy(update={"provider_rates": "bank=0.5"})
     with Countermand(name="refunds", settings=settings) as sagas:
-        roll_back(sagas, lambda: sell("ada"), lambda: sell("bob"))
+        rolled_back_after(sagas, lambda: sell("ada"), lambda: sell("bob"))
 
     assert arrivals["ada"] - arrivals["sold to bob"] > 1.9

@@ -8,12 +8,13 @@ import pytest
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command, interrupt
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, RootModel
 
 from countermand import Countermand, compensable
 from countermand.tools import ToolDeclarationError
-from tests.integration.tools.declarations.support import revoked, rolled_back_after
+from tests.integration.tools.declarations.support import revoked
 from tests.support.own_graphs import GO, THREAD, chain
+from tests.support.rollbacks import rolled_back_after
 
 BEFORE_SUMMER_TIME = datetime(2027, 3, 15, 9, tzinfo=ZoneInfo("Europe/Oslo"))
 
@@ -58,23 +59,35 @@ def test_a_default_of_another_type_than_its_annotation_is_undone(sagas: Counterm
     assert (report.state, charges) == ("compensated", [])
 
 
-def test_a_resumed_call_is_recognized_whatever_the_order_of_its_set(sagas: Countermand) -> None:
+class Party(BaseModel):
+    seat_numbers: set[float] = Field(alias="seatNumbers")
+
+
+SETS = {
+    "plain": (set[float], set),
+    "with an alias": (Party, lambda numbers: Party(seatNumbers=numbers)),
+    "as a root model": (RootModel[set[float]], RootModel[set[float]]),
+}
+
+
+@pytest.mark.parametrize(("kind", "make"), SETS.values(), ids=SETS)
+def test_a_resumed_call_is_recognized_whatever_the_order_of_its_set(sagas: Countermand, kind, make) -> None:
     booked = []
     # These collide in a set, so they stay in the order in which they were added. Texts have another in each process.
     orders = iter([[0.0, 8.0], [8.0, 0.0]])
 
     @compensable(undo=lambda call: booked.remove(call.args["seats"]))
-    def book(seats: set[float]) -> None:
+    def book(seats: kind) -> None:
         booked.append(seats)
 
     def node(_state: object) -> None:
-        book(set(next(orders)))
+        book(make(next(orders)))
         interrupt("Add a meal?")
 
     graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     graph.invoke(GO, THREAD)
 
-    assert (graph.invoke(Command(resume="yes"), THREAD).report.state, booked) == ("committed", [{0.0, 8.0}])
+    assert (graph.invoke(Command(resume="yes"), THREAD).report.state, booked) == ("committed", [make([0.0, 8.0])])
 
 
 @pytest.mark.parametrize("as_tool", [tool, lambda function: function], ids=["tool", "function"])

@@ -1,7 +1,7 @@
 """A tool that another tool calls keeps its own declaration."""
 
 from countermand import Countermand, compensable, read_only
-from tests.integration.tools.declarations.support import rolled_back_after
+from tests.support.rollbacks import rolled_back_after
 
 
 def test_a_keyed_call_does_not_repeat_an_inner_call_without_a_key(sagas: Countermand) -> None:

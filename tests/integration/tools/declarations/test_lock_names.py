@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from countermand import Countermand, SagaRolledBack, StepContext, compensable, restorable
 from countermand.tools import ToolDeclarationError
-from tests.integration.tools.declarations.support import rolled_back_after
+from tests.support.rollbacks import rolled_back_after
 
 TEMPLATE = "order:{args.details.order_id}"
 

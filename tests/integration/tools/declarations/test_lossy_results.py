@@ -13,8 +13,9 @@ from langgraph.types import Command, interrupt
 from pydantic import BaseModel, Field, PlainSerializer
 
 from countermand import Call, Countermand, compensable
-from tests.integration.tools.declarations.support import revoked, rolled_back_after
+from tests.integration.tools.declarations.support import revoked
 from tests.support.own_graphs import GO, THREAD
+from tests.support.rollbacks import rolled_back_after
 
 PDF = b"%PDF\xff\xfe"
 

@@ -23,7 +23,8 @@ from countermand import (
     restorable,
 )
 from countermand.tools import ToolDeclarationError
-from tests.integration.tools.declarations.support import SOON, Order, rolled_back_after
+from tests.integration.tools.declarations.support import SOON, Order
+from tests.support.rollbacks import rolled_back_after
 
 # LangChain and pydantic reserve these, and ``idempotency_key`` is a declaration.
 RESERVED = {"args", "kwargs", "callbacks", "config", "run_manager", "self", *dir(BaseModel), *keyword.kwlist}

@@ -10,7 +10,7 @@ import pytest
 
 from countermand import Countermand, SagaRolledBack, compensable, restorable
 from countermand.operations import settled
-from tests.integration.tools.declarations.support import rolled_back_after
+from tests.support.rollbacks import rolled_back_after
 
 
 @pytest.mark.parametrize("kind", ["restorable", "probed"])

@@ -12,7 +12,8 @@ from pydantic import BaseModel
 from countermand import Call, Countermand, Matches, Money, Pending, SagaRolledBack, Selection, StepContext, compensable
 from countermand.operations import NotRevocable
 from countermand.saga.model.errors import ToolDeclarationError
-from tests.integration.tools.declarations.support import SOON, rolled_back_after
+from tests.integration.tools.declarations.support import SOON
+from tests.support.rollbacks import rolled_back_after
 
 
 @pytest.mark.parametrize("status", ["no_funds", "under_review"])

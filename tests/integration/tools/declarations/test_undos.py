@@ -11,8 +11,9 @@ import httpx
 import pytest
 
 from countermand import Call, Countermand, SagaRolledBack, UndoResult, compensable
-from tests.integration.tools.declarations.support import ShopError, rolled_back_after
+from tests.integration.tools.declarations.support import ShopError
 from tests.support.declarations import RAISES
+from tests.support.rollbacks import rolled_back_after
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ from datetime import timedelta
 import pytest
 
 from countermand import Call, Countermand, SagaRolledBack, restorable
-from tests.integration.tools.declarations.support import SOON, rolled_back_after
+from tests.integration.tools.declarations.support import SOON
 from tests.support.own_graphs import GO, Desk
+from tests.support.rollbacks import rolled_back_after
 
 
 def test_a_new_object_that_read_never_finds_is_left_to_a_person(sagas: Countermand) -> None:

@@ -1,11 +1,13 @@
 """Whatever a result holds, another process gets an equal value of it, or none."""
 
-import json
+import math
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
+from pydantic_core import from_json, to_json
 
 from countermand.saga.model.lossy_results import dump_result, load_result
 from countermand.saga.model.serialization import load_recorded
@@ -13,6 +15,7 @@ from countermand.saga.model.serialization import load_recorded
 
 class Line(BaseModel):
     id: int
+    note: str = ""
 
 
 class Result(BaseModel):
@@ -41,8 +44,10 @@ def nested(leaves):
     return st.recursive(leaves, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=6)
 
 
-def restored(result: Result) -> Result:
-    return load_result(Result, json.loads(json.dumps(dump_result(Result, result))), load_recorded)
+def restored(result: BaseModel) -> BaseModel:
+    # As in a payload, which has null for NaN and infinity.
+    stored = from_json(to_json(dump_result(type(result), result), inf_nan_mode="null"))
+    return load_result(type(result), stored, load_recorded)
 
 
 @given(nested(STANDARD))
@@ -55,5 +60,32 @@ def test_no_field_is_restored_as_another_value(details) -> None:
     assert dict(restored(Result(details=details))) in ({"number": 7, "details": details}, {"number": 7})
 
 
-def test_a_text_that_was_cut_within_an_emoji_keeps_its_field() -> None:
-    assert restored(Result(details={"id": 1, "note": "Thanks \ud83d"})).details == {"id": 1, "note": "Thanks \ufffd"}
+@given(nested(STANDARD))
+def test_a_text_that_was_cut_within_an_emoji_changes_nothing_beside_it(details) -> None:
+    assert restored(Result(details=[details, "Thanks \ud83d"])).details == [details, "Thanks \ufffd"]
+
+
+@given(nested(STANDARD | OTHER))
+def test_a_cut_text_does_not_excuse_another_value(details) -> None:
+    mended = [details, "Thanks \ufffd"]
+
+    assert getattr(restored(Result(details=[details, "Thanks \ud83d"])), "details", mended) == mended
+
+
+def test_a_cut_text_within_a_model_keeps_its_field() -> None:
+    class Order(BaseModel):
+        lines: list[Line]
+
+    order = Order(lines=[Line(id=1, note="Thanks \ud83d")])
+
+    assert restored(order) == Order(lines=[Line(id=1, note="Thanks \ufffd")])
+
+
+@pytest.mark.parametrize("kind", [float, float | None])
+@pytest.mark.parametrize("price", [math.nan, math.inf])
+def test_a_number_that_json_lacks_loses_only_its_field(price: float, kind) -> None:
+    class Quote(BaseModel):
+        id: int
+        price: kind
+
+    assert dict(restored(Quote(id=1, price=price))) == {"id": 1}

@@ -8,8 +8,9 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 
 from countermand import Call, Countermand, Failed, SagaState, ToolRefused, compensable, read_only
-from tests.support.composed_undos import UNDOS, roll_back
+from tests.support.composed_undos import UNDOS
 from tests.support.own_graphs import GO, Desk
+from tests.support.rollbacks import rolled_back_after
 
 
 def raise_refusal() -> object:
@@ -53,7 +54,7 @@ class Calendar:
 def test_a_declared_tool_undoes_another(sagas: Countermand, undo: str) -> None:
     calendar = Calendar(UNDOS[undo])
 
-    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+    state = rolled_back_after(sagas, lambda: calendar.cancel("ada")).state
 
     assert (calendar.holder, state) == ("ada", SagaState.COMPENSATED)
 
@@ -63,7 +64,7 @@ def test_a_declared_tool_undoes_another(sagas: Countermand, undo: str) -> None:
 def test_the_refusal_of_that_tool_fails_the_undo(sagas: Countermand, undo: str, refusal: str) -> None:
     calendar = Calendar(UNDOS[undo], REFUSALS[refusal])
 
-    state = roll_back(sagas, lambda: calendar.cancel("ada"), lambda: setattr(calendar, "holder", "eve"))
+    state = rolled_back_after(sagas, lambda: calendar.cancel("ada"), lambda: setattr(calendar, "holder", "eve")).state
 
     assert (calendar.holder, state) == ("eve", SagaState.NEEDS_ATTENTION)
 
@@ -71,7 +72,7 @@ def test_the_refusal_of_that_tool_fails_the_undo(sagas: Countermand, undo: str, 
 def test_invalid_arguments_for_that_tool_fail_the_undo(sagas: Countermand) -> None:
     calendar = Calendar(lambda book: lambda call: book.invoke({"name": call.args["who"]}))
 
-    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+    state = rolled_back_after(sagas, lambda: calendar.cancel("ada")).state
 
     assert (calendar.holder, state) == (None, SagaState.NEEDS_ATTENTION)
 
@@ -94,7 +95,7 @@ def test_each_call_within_an_undo_has_its_own_key_which_a_retry_repeats(sagas: C
     def debit(amount: int, idempotency_key: str) -> None:
         postings.setdefault(idempotency_key, -amount)
 
-    roll_back(sagas, lambda: debit(10))
+    rolled_back_after(sagas, lambda: debit(10))
 
     assert (faults, [*postings.values()]) == ([], [-10, 5, 5])
 
@@ -126,7 +127,7 @@ def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Cou
     def book_flight() -> object:
         return desk.book.func("flight")
 
-    roll_back(sagas, book_flight)
+    rolled_back_after(sagas, book_flight)
 
     assert (desk.made, desk.cancelled) == (["flight"], [0])
 
@@ -135,6 +136,6 @@ def test_an_undo_cannot_begin_a_saga_whose_outcome_it_would_hide(sagas: Counterm
     agent = sagas.wrap(desk.agent("book:car"))
     calendar = Calendar(lambda _: lambda _: agent.invoke(GO))
 
-    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+    state = rolled_back_after(sagas, lambda: calendar.cancel("ada")).state
 
     assert (calendar.holder, state) == (None, SagaState.NEEDS_ATTENTION)
