@@ -368,9 +368,10 @@ class _Trial:
         """
         existing = self._world.receipts
         found = tally(existing)
-        # An equal call after a refusal counts as its second try, although the program may have meant another effect.
-        tried_again = (wanted - found) & tally(self._world.refused.elements()) & found
-        wanted = wanted - tried_again
+        # An equal call after a refusal counts as its next try, although the program may have meant another effect.
+        # So the tries of a call stand for one effect, which is missing if none of them has succeeded.
+        tries = (wanted - found) & tally(self._world.refused.elements())
+        wanted = wanted - tries + Counter(tries.keys() - found.keys())
         if self._case.user.rollback != "on_refusal" and self._world.unrecoverable:
             # A model has read of a refusal, and its run has continued without that call.
             wanted &= found

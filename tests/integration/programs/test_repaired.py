@@ -109,6 +109,13 @@ COMMITTED = {
         graph(1, graph(2, node(3, agent(4, Option.HANDOFF, Option.MIXED, Option.WITH_RETRY, turn(5, call(6)))))),
         faults=error("after 6"),
     ),
+    **{
+        f"a forgetful team has one call refused twice, and then {what}": Case(
+            agent(1, Option.HANDOFF, Option.FORGETS, turn(2, call(3)), turn(4, replace(call(5), item=item))),
+            faults=(Fault(Trouble.REFUSAL, PROVIDER), Fault(Trouble.REFUSAL, PROVIDER, visit=2)),
+        )
+        for what, item in {"makes it": "item3", "replaces it": "item5"}.items()
+    },
     "a forgetful team in a loop runs again": Case(
         entrypoint(1, Option.RETRY, graph(2, Option.OWN_THREAD, Part(Kind.LOOP, 3, (FORGETFUL_TEAM,), times=2))),
         faults=error("after 2"),
