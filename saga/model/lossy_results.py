@@ -24,7 +24,7 @@ from typing import Any, Literal, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, JsonValue, TypeAdapter
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 
 from countermand.saga.model.serialization import EXACT_VALUE, load, well_formed, well_formed_texts
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
@@ -77,7 +77,7 @@ def _dump_by_field(model: type[BaseModel], result: BaseModel) -> JsonObject:
             dumped = result.model_dump(mode="json", by_alias=False, include={name})
         except ValueError:
             of_bytes = "base64"
-            dumped = json.loads(to_json(result.model_dump(by_alias=False, include={name}), bytes_mode=of_bytes))
+            dumped = to_jsonable_python(result.model_dump(by_alias=False, include={name}), bytes_mode=of_bytes)
         recorded |= _as_json(dumped)
         # The effect has happened, so no error of a type or a comparison may lose its record.
         with suppress(Exception):

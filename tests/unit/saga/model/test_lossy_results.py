@@ -4,7 +4,7 @@ import math
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 from pydantic_core import from_json, to_json
@@ -66,6 +66,7 @@ def test_a_text_that_was_cut_within_an_emoji_changes_nothing_beside_it(details) 
 
 
 @given(nested(STANDARD | OTHER))
+@example(b"\x80")
 def test_a_cut_text_does_not_excuse_another_value(details) -> None:
     mended = [details, "Thanks \ufffd"]
 
