@@ -15,9 +15,11 @@ recorded field by field. No value that the model hides is stored::
 validators, which may change it again.
 """
 
+import dataclasses
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Literal, cast
@@ -97,10 +99,20 @@ def _well_formed(value: Any) -> Any:  # noqa: ANN401
             return well_formed(value)
         case dict():
             return {name: _well_formed(item) for name, item in cast("dict[object, object]", value).items()}
-        case list():
-            return list(map(_well_formed, cast("list[object]", value)))
+        case list() | tuple() | set() | frozenset():
+            items = cast("Collection[object]", value)
+            # Not its own class, which may take other arguments, as a named tuple does.
+            kinds: tuple[Any, ...] = (list, tuple, set, frozenset)
+            kind = next(each for each in kinds if isinstance(items, each))
+            return kind(map(_well_formed, items))
         case BaseModel():
             return value.model_copy(update=_well_formed(dict(value)))
+        case _ if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            mended = copy(value)
+            for field in dataclasses.fields(value):
+                # The class may be frozen.
+                object.__setattr__(mended, field.name, _well_formed(getattr(value, field.name)))
+            return mended
         case _:
             return value
 

@@ -1,6 +1,7 @@
 """Whatever a result holds, another process gets an equal value of it, or none."""
 
 import math
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -73,13 +74,26 @@ def test_a_cut_text_does_not_excuse_another_value(details) -> None:
     assert getattr(restored(Result(details=[details, "Thanks \ud83d"])), "details", mended) == mended
 
 
-def test_a_cut_text_within_a_model_keeps_its_field() -> None:
+@dataclass(frozen=True, slots=True)
+class Note:
+    text: str
+
+
+@pytest.mark.parametrize(
+    ("kind", "make"),
+    [
+        (list[Line], lambda text: [Line(id=1, note=text)]),
+        (tuple[str, ...], lambda text: (text,)),
+        (set[str], lambda text: {text}),
+        (frozenset[str], lambda text: frozenset({text})),
+        (Note, Note),
+    ],
+)
+def test_a_cut_text_within_another_value_keeps_its_field(kind, make) -> None:
     class Order(BaseModel):
-        lines: list[Line]
+        notes: kind
 
-    order = Order(lines=[Line(id=1, note="Thanks \ud83d")])
-
-    assert restored(order) == Order(lines=[Line(id=1, note="Thanks \ufffd")])
+    assert restored(Order(notes=make("Thanks \ud83d"))) == Order(notes=make("Thanks \ufffd"))
 
 
 @pytest.mark.parametrize("kind", [float, float | None])
