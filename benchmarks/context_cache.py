@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Annotated
@@ -235,13 +236,12 @@ async def run(count: int, mcp_kib: int) -> list[Row]:
         (folder / "logs").mkdir()
         await stack.enter_async_context(run_servers(servers.valkey(ports, folder)))
         url = f"redis://127.0.0.1:{ports.redis}/0"
+        rows: list[Row] = []
+        for kib, concurrency in product((4, 64), (1, 64)):
+            # An overload opens the circuit breaker, which would make the next measurement skip Redis.
+            async with RedisConnection(url) as connection:
+                rows += await measure_redis(connection, kib, concurrency, count)
         async with RedisConnection(url) as connection:
-            rows = [
-                row
-                for kib in (4, 64)
-                for concurrency in (1, 64)
-                for row in await measure_redis(connection, kib, concurrency, count)
-            ]
             rows += [await measure_near(connection, kib, count) for kib in (4, 64)]
             rows += await measure_mcp(connection, url, mcp_kib, max(50, count // 10))
         rows += [await measure_miss(folder, kib, max(50, count // 10)) for kib in (4, 64)]
