@@ -1,6 +1,7 @@
 """Calls and undos that finish later, and completions that come twice, out of order, late or never."""
 
 import asyncio
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -11,7 +12,18 @@ from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Call, Pending, SagaReport, SagaState, StepContext, ToolRefused, Toolset, compensable
+from countermand import (
+    Call,
+    Countermand,
+    Pending,
+    SagaReport,
+    SagaState,
+    StepContext,
+    ToolRefused,
+    Toolset,
+    ToolUnavailable,
+    compensable,
+)
 from countermand.operations import (
     InvalidCompletion,
     ResidualAction,
@@ -324,3 +336,31 @@ async def test_a_recovery_knows_that_two_completions_contradict_each_other(saga_
 
     assert (await read_saga(saga_env.client, order.handle.id)).steps[1].outcome == "unknown"
     await order.handle.cancel()
+
+
+@pytest.mark.parametrize("error", [ToolUnavailable("no response", retry_after=timedelta(hours=1)), ToolRefused("no")])
+async def test_a_failed_undo_whose_provider_confirms_the_failure_gets_a_new_key(
+    sagas: Countermand, error: Exception
+) -> None:
+    keys: list[str] = []
+
+    def refund(call: Call) -> None:
+        keys.append(call.undo_key)
+        if call.undo_key == keys[0]:
+            raise error
+
+    @compensable(undo=refund)
+    def pay() -> None:
+        """Pay."""
+
+    async with Countermand(pay, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        client = await own.client()
+        async with own.transaction() as saga:
+            await pay.ainvoke({})
+        await own.arevoke(saga.id, by="ada", reason="cancelled")
+        delivery = await complete(client, StepCompletion(key=keys[0], status="failed", reason="the card is closed"))
+        reported = await read_saga(client, saga.id)
+        retry = await decide(client, saga.id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="ada"))
+
+    assert (delivery, reported.state) == ("applied", "needs_attention")
+    assert (retry.detail, len(set(keys))) == ("undone", 2)
