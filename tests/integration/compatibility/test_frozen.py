@@ -10,6 +10,7 @@ FROZEN = {
     "0.5": "67fbcab21f5b8fb47c14ba75fff044b70964a15eb1087509b3003ddd12defeb6",
     "0.6": "60b4238c250b94d5d6f6bc7e130cf42fcb2523b26de4c46ebab5164704fa25bc",
     "0.7": "c439519536cf1b8a9ee80bd61cf73ead322b6ac15b92e324bffada9e1081c31e",
+    "0.7.1": "c802c8dd4765f43823220777fd29bebdab842996dcc77550bce7d4132c44bc90",
 }
 """The checksum of each release's manifest. A release adds a line, and nobody changes one."""
 
