@@ -251,6 +251,7 @@ _LIST_BY_STATUS = {
     ResidualStatus.SECOND_CHECK: "uncertain",
     ResidualStatus.WATCHING: "uncertain",
     ResidualStatus.IN_DOUBT: "uncertain",
+    ResidualStatus.UNCLEAR: "uncertain",
     # Somebody has changed the object since, and may have cancelled it.
     ResidualStatus.CONFLICT: "uncertain",
     ResidualStatus.FAILED: "remaining",
@@ -270,7 +271,7 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
     knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
     # The calls that remain are those of an earlier saga, whose run this one has continued.
-    has_kept_part = report.state is SagaState.PARTLY_COMPENSATED and not lists["remaining"]
+    has_kept_part = report.state is SagaState.PARTLY_COMPENSATED and not (lists["remaining"] or lists["uncertain"])
     return CustomerNotice(
         event="revoked" if was_revoked(report) else event,
         earlier=request.earlier or was_revoked(report),

@@ -103,6 +103,7 @@ async def _undo_pay(call: Call) -> UndoResult:
 @compensable(
     undo=_undo_pay,
     undo_by="fenced_key",
+    success=lambda _: True,
     probe=_no_probe,
     probe_by="key",
     idempotent=True,
@@ -121,6 +122,7 @@ async def _undo_provision(call: Call) -> UndoResult:
 @compensable(
     undo=_undo_provision,
     undo_by="fenced_key",
+    success=lambda _: True,
     probe=_no_probe,
     probe_by="key",
     idempotent=True,
@@ -139,6 +141,7 @@ async def _undo_route(call: Call) -> UndoResult:
 @compensable(
     undo=_undo_route,
     undo_by="fenced_key",
+    success=lambda _: True,
     probe=_no_probe,
     probe_by="key",
     idempotent=True,

@@ -34,13 +34,13 @@ class Item(FrozenModel):
     no: int
 
 
-@compensable(undo=lambda _: None, timeout=PATIENT)
+@compensable(undo=lambda _: None, refusals=(), timeout=PATIENT)
 async def ordinary(no: int) -> Item:
     """Do nothing."""
     return Item(no=no)
 
 
-@compensable(undo=lambda _: None, locks="item:{args.no}", timeout=PATIENT)
+@compensable(undo=lambda _: None, locks="item:{args.no}", refusals=(), timeout=PATIENT)
 async def locking(no: int) -> Item:
     """Do nothing, under a lock."""
     return Item(no=no)

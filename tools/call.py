@@ -20,6 +20,7 @@ class Call[ResultT = Any]:
     Attributes:
         args: The arguments that the model or the caller has chosen, with defaults, and without injected ones.
         error: In ``classify``, the exception.
+        undo_result: In ``undo_success``, what the undo has returned.
         value: In the ``write`` of a ``restorable`` tool, the fields to set. In its ``result``, the object.
         version: In ``write`` and ``delete``, the object's version, if the tool declares ``version=``.
 
@@ -37,6 +38,7 @@ class Call[ResultT = Any]:
     ) -> None:
         self.args: Mapping[str, Any] = _Arguments(args)
         self.error: Any = None
+        self.undo_result: Any = None
         self.value: Any = None
         self.version: Any = None
         self._step = step and step.for_tool()
@@ -111,6 +113,10 @@ class Call[ResultT = Any]:
     def with_error(self, error: BaseException) -> Self:
         """Return a copy for ``classify``."""
         return self._with(error=error)
+
+    def with_undo_result(self, returned: object) -> Self:
+        """Return a copy for ``undo_success``."""
+        return self._with(undo_result=returned)
 
     def with_value(self, value: object, version: object = None) -> Self:
         """Return a copy for ``write``, ``delete`` or ``result``."""

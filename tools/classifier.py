@@ -1,21 +1,25 @@
-"""``OutcomeClassifier``: what it means when a tool's call, probe or undo returns or raises something.
+"""``OutcomeClassifier``: what a tool's declaration says about the things that its call or its probe returns or raises.
 
-One declaration judges all three::
+The first row that fits decides::
 
-    it returns or raises              a call       a probe                     an undo
-    a success                         is done      has found the effect        is done
-    a result in ``refusals``          is refused   ends only a pending call    is left to a person
-    an exception in ``refusals``      is refused   can't tell                  is left to a person
-    a result that fails ``success``   is unknown   can't tell                  (``success`` describes only the call)
-    any other error                   is unknown   is retried                  is retried
+    it returns or raises              a call                        a probe
+    a result in ``partly_done``       is undone, and then refused   has found a part
+    a result in ``refusals``          is refused                    ends only a pending call
+    an exception in ``refusals``      is refused                    can't tell
+    a result that passes ``success``  is done                       has found the effect
+    one that fails ``success``        is doubtful                   can't tell
+    one that looks like an error      is doubtful                   is retried
+    any other result                  is done, given ``Evidence``   has found the effect
+    any other error                   is unknown                    is retried
 
-``tools/raised_errors.py`` has the rules for exceptions, and ``tools/results.py`` the common forms of returned errors.
+``saga/execution/answers.py`` then holds a call's answer against its lookup. ``tools/raised_errors.py`` has the rules
+for exceptions, ``tools/undo_answers.py`` those for an undo, and ``tools/results.py`` the common forms of errors.
 """
 
 import inspect
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sized
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -26,13 +30,14 @@ from pydantic import BaseModel
 
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
     BrokenCallback,
     ClassifiedFault,
+    DoubtfulAnswer,
     FaultKind,
     PartlyDone,
     PerhapsPartlyDone,
     PresumedRefusal,
-    RequestFailed,
     ReturnedRefusal,
     ToolDeclarationError,
     ToolError,
@@ -41,7 +46,8 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.pending import Failed, StillPending
-from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.model.tool_options import Evidence
+from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
 from countermand.saga.pipeline.inner_calls import is_of_inner_call
 from countermand.tools.call import Call
@@ -55,7 +61,6 @@ from countermand.tools.results import (
     failure_in,
     fault_in,
     finished,
-    is_response,
 )
 
 AsyncCallback = Callable[[Call], Awaitable[object]]
@@ -82,7 +87,9 @@ class OutcomeClassifier:
         options: Its declaration.
         results: Records its results.
         content_of: Picks the part of a result that a model reads.
-        forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
+        forwards: Whether the tool only passes its calls on to a server.
+        is_mcp: Whether that is an MCP server, which may report a failure as an ordinary result.
+        returns_nothing: Whether its annotation is ``-> None``.
     """
 
     effect: EffectKind
@@ -90,30 +97,63 @@ class OutcomeClassifier:
     results: ResultSerializer
     content_of: Callable[[object], object]
     forwards: bool = False
+    is_mcp: bool = False
+    returns_nothing: bool = False
 
     # Returned values.
 
+    @property
+    def evidence(self) -> Evidence:
+        """What shows that a call has worked, if ``check_result`` finds no failure in its result."""
+        options = self.options
+        if self.effect is EffectKind.READ or options.get("success"):
+            return Evidence.DECLARATION
+        has_probe = options.get("probe") is not None
+        has_exact_lookup = "read" in options or (has_probe and options.get("probe_by") in {"key", "reference"})
+        if self.returns_nothing:
+            # There is no answer to misread, so only a lookup that needs no waiting is worth its time.
+            return Evidence.BOTH if has_exact_lookup and options.get("lands_within") == 0 else Evidence.DECLARATION
+        if self.declares_failures:
+            return Evidence.BOTH if has_exact_lookup else Evidence.DECLARATION
+        return Evidence.LOOKUP if has_exact_lookup or has_probe else Evidence.NONE
+
+    @property
+    def declares_failures(self) -> bool:
+        """Whether the tool's author has named all its failures. Nobody can for a server that others have written."""
+        return self.options.get("refusals") is not None and not self.is_mcp
+
     def check_result(self, call: Call) -> None:
-        """Raise the ``ToolError`` that a call's result means, unless it is a success."""
-        content = self.content_of(finished(call.result))
+        """Raise the ``ToolError`` that a call's result means, if the declaration or a guess finds a failure in it."""
+        returned = finished(call.result)
         if self.effect is EffectKind.READ:
             # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
             return
+        call = call.with_result(self.results.for_declaration(returned))
+        content = call.result if self.is_mcp else self.content_of(returned)
         try:
-            is_refusal = self._is_refusal(call)
-            failure = f"{as_text(content)!r:.120}" if is_refusal else self._failure_in(call, content)
+            is_partial = self._is_declared(call, filter(None, [self.options.get("partly_done")]))
+            is_refusal = self._is_declared(call, self._refusal_predicates)
+            has_failed = is_partial or is_refusal or self._fails_success(call, content)
         except Exception as error:
-            raise ClassifiedFault(_mistake_in("success= or refusals=", error), FaultKind.PERMANENT) from error
-        if failure is None:
+            mistake = _mistake_in("success=, refusals= or partly_done=", error)
+            raise DoubtfulAnswer(self.answer_in(returned), f"and then: {mistake}", FaultKind.PERMANENT) from error
+        if not has_failed:
             return
 
-        if fault_in(content, call.args):
-            raise ClassifiedFault(f"it returned {failure}, a fault that may hide an effect", FaultKind.UNANSWERED)
+        answer = self.answer_in(returned)
+        is_fault = fault_in(content, call.args)
+        if is_partial:
+            kind = AtLeastPartlyDone if is_fault else PartlyDone
+            raise kind(answer, result=self.results.record(returned))
+        if is_fault:
+            raise DoubtfulAnswer(answer, "a fault that may hide an effect", FaultKind.UNANSWERED)
         if is_refusal:
-            raise ReturnedRefusal(as_text(content))
-        raise ClassifiedFault(
-            f"it returned {failure}, which may hide an effect: {_ADVISE_REFUSAL}", FaultKind.UNRECOGNIZED
-        )
+            raise ReturnedRefusal(answer)
+        raise DoubtfulAnswer(answer, f"which may hide an effect: {_ADVISE_REFUSAL}")
+
+    def answer_in(self, returned: object) -> str:
+        """What a tool has returned, in words; empty for None."""
+        return "" if returned is None else as_text(self.content_of(returned))
 
     def probe_result(self, call: Call, returned: object) -> ProbeResult[BaseModel]:
         """Judge a probe's answer: a result, ``Matches``, True, an empty value, or a ``ProbeResult``."""
@@ -167,6 +207,8 @@ class OutcomeClassifier:
         content = self.content_of(call.result)
         try:
             self.check_result(call)
+        except PartlyDone:
+            return ProbeResult(ProbeAnswer.INCOMPLETE, self.results.record(call.result))
         except ReturnedRefusal as refusal:
             if call.reference is not None:
                 # The call was pending, so this record is its response.
@@ -180,70 +222,25 @@ class OutcomeClassifier:
             return ProbeResult(ProbeAnswer.UNKNOWN)
         return ProbeResult(ProbeAnswer.LANDED, self.results.record(call.result))
 
-    def undo_result(self, call: Call, returned: object, *, effect_is_known: bool) -> UndoResult:
-        """Judge what an undo returns. It may be a collection of responses, each of which has to be a success."""
-        if isinstance(returned, Failed):
-            # Its retry gets a new key. That of several responses must not, since the others would be repeated.
-            raise RequestFailed(returned.reason)
-        responses = [finished(response) for response in _responses_in(returned)]
-        for response in responses:
-            if response is False and effect_is_known:
-                # False may mean "failed" or "nothing to undo". The call has had an effect, so assume the worse.
-                # That holds within a pair too: Django's ``(row, created)`` looks like ``(refund(), release())``.
-                advice = "return None for a success, or UndoResult(effective=False) if there was nothing to undo"
-                raise ToolRefused(for_developer("the undo returned False", advice))
-            if inspect.iscoroutine(response):
-                response.close()
-                raise BrokenCallback(for_developer("its undo has failed", "it returned a coroutine: await that"))
-            if not isinstance(response, UndoResult | bool | None):
-                self._check_undo_response(call, response)
-        return _combined(responses)
-
-    def _check_undo_response(self, call: Call, response: object) -> None:
-        """Raise ``ToolUnavailable`` to have an undo repeated, or ``ToolRefused`` to leave it to a person."""
-        is_fault = fault_in(response, call.args)
-        if self.matches_refusal(call.with_result(response)):
-            kind = ToolUnavailable if is_fault else ToolRefused
-            advice = "refusals= matches that; if it is a success, let the undo return None"
-            raise kind(for_developer(f"the undo returned {as_text(response):.200}", advice))
-
-        # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
-        echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
-        failure = failure_in(response, echoed)
-        if failure is None:
-            return
-        if is_fault or is_response(response) or self.options.get("undo_by", "values") != "values":
-            raise ToolUnavailable(f"the undo returned {failure}")
-        # It may be data that only looks like an error, and a second undo by values could remove an equal effect.
-        advice = 'return None for a success; to have the undo repeated, raise the error, or declare undo_by="id"'
-        raise ToolRefused(for_developer(f"the undo returned {failure}", advice))
-
-    @property
-    def can_judge_text(self) -> bool:
-        """Whether the declaration says how the tool reports a failure. "Sorry, no." is a text like "Booked."."""
-        is_declared = self.options.get("success") is not None or self.options.get("refusals") is not None
-        return is_declared or self.effect is EffectKind.READ
-
     def matches_refusal(self, call: Call) -> bool:
         """Whether a function in ``refusals`` fits a result, and matches it."""
         return any(matches(predicate, call) for predicate in self._refusal_predicates)
 
-    def _is_refusal(self, call: Call) -> bool:
+    def _is_declared(self, call: Call, predicates: Iterable[Predicate]) -> bool:
+        """Whether one of the functions for a kind of failure matches a result."""
         if self.options.get("success"):
-            return self.matches_refusal(call)
-        # A result that no function matches counts as a success, so the error of a function must not be ignored.
-        return any(_is_true(predicate(call)) for predicate in self._refusal_predicates)
+            return any(matches(predicate, call) for predicate in predicates)
+        # A result that no function matches may count as a success, so the error of a function must not be ignored.
+        return any(_is_true(predicate(call)) for predicate in predicates)
 
     @property
     def _refusal_predicates(self) -> list[Predicate]:
         return [member for member in self.options.get("refusals") or () if not isinstance(member, type)]
 
-    def _failure_in(self, call: Call, content: object) -> str | None:
-        """Quote a result that must not count as a success, such as ``{"ok": False}``; None for a success."""
+    def _fails_success(self, call: Call, content: object) -> bool:
+        """Whether a result fails ``success``; or without that, looks like an error, such as ``{"ok": False}``."""
         success = self.options.get("success")
-        if success is None:
-            return failure_in(content, call.args)
-        return None if matches(success, call) else f"{as_text(content)!r:.120}"
+        return failure_in(content, call.args) is not None if success is None else not matches(success, call)
 
     # Exceptions.
 
@@ -384,33 +381,6 @@ def _error_of_class(error_class: object, message: str, retry_after: timedelta | 
         case _:
             problem = f"classify= returned {error_class!r:.40}: return None or one of {get_args(ErrorClass)}"
             return ClassifiedFault(f"ToolDeclarationError: {problem}", FaultKind.PERMANENT)
-
-
-def _responses_in(returned: object) -> Iterator[object]:
-    """Yield a value, or all values in its lists, tuples and sets. A named tuple is one response.
-
-    A dict may be a record, whose ``"active": False`` is no failure. So only its values that can't be data count too.
-    """
-    if type(returned) in {list, tuple, set, frozenset}:
-        for part in cast("list[object]", returned):
-            yield from _responses_in(part)
-    elif type(returned) is dict:
-        fields = cast("dict[object, object]", returned)
-        values = list(_responses_in([*fields.values()]))
-        responses = [value for value in values if is_response(value)]
-        yield from responses
-        if not values or len(responses) < len(values):
-            yield fields
-    else:
-        yield returned
-
-
-def _combined(responses: list[object]) -> UndoResult:
-    """Sum up an undo's successful responses: it has had an effect unless each says that there was nothing to undo."""
-    results = [each if isinstance(each, UndoResult) else UndoResult(effective=each is not False) for each in responses]
-    # An empty collection says as little as None: it may be the lines that are left in a cart.
-    effective = not results or any(result.effective for result in results)
-    return UndoResult(effective=effective, detail="; ".join(result.detail for result in results if result.detail))
 
 
 def _mistake_in(option: str, error: Exception) -> str:

@@ -25,9 +25,11 @@ from typing import Any, cast
 
 from pydantic import BaseModel
 
-from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused
+from countermand.saga.execution.results import known_fields
+from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolError, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import ACTION, COMPUTED, MAX_LOCKS, declared_locks, shortened
+from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import ProbeBy
@@ -35,6 +37,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
     EffectKind,
+    JsonObject,
     ProbeAnswer,
     ProbeResult,
     StepContext,
@@ -48,6 +51,7 @@ from countermand.tools.options import AllOptions, Callback
 from countermand.tools.restorable.objects import ObjectReader
 from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import ResultSerializer, held_result
+from countermand.tools.undo_answers import judge_undo
 
 _CALLBACKS = ("undo", "undoable", "probe", "read", "write", "delete", "sets", "result", "price", "owns", "locks")
 
@@ -77,6 +81,8 @@ _NOTHING = ProbeResult[BaseModel](ProbeAnswer.NOT_LANDED)
 _MAY_BE_ANOTHER_CALL = (
     "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
 )
+
+_MAY_HAVE_OTHER_VALUES = "it has answered, and its probe can't find an effect with other values: check the provider"
 
 _NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price"}
 """The options that would do nothing without another one."""
@@ -142,7 +148,18 @@ def _with_results(tool: ToolSpec, classifier: OutcomeClassifier) -> ToolSpec:
     def check_result(step: StepContext, args: BaseModel, recorded: BaseModel) -> None:
         classifier.check_result(call_of(args, step).with_result(classifier.results.restore(recorded)))
 
-    return replace(tool, restore=classifier.results.restore, check_result=check_result)
+    def answer_in(recorded: JsonObject) -> str:
+        with suppress(ToolError, ValueError):
+            return classifier.answer_in(classifier.results.restore(load_result(tool.result, recorded)))
+        return classifier.answer_in(known_fields(recorded))
+
+    return replace(
+        tool,
+        restore=classifier.results.restore,
+        check_result=check_result,
+        answer_in=answer_in,
+        evidence=classifier.evidence,
+    )
 
 
 def _with_values(tool: ToolSpec, options: Mapping[str, Any]) -> ToolSpec:
@@ -192,7 +209,7 @@ def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: Out
             # only with a ``StepCompletion``: a report from outside, such as the provider's webhook.
             raise StillPending(Pending(reference=step.undo_reference, deadline=HEAL_FOR))
         call = _with_result(call_of(args, step), recorded, classifier.results)
-        return classifier.undo_result(call, await run(call), effect_is_known=recorded is not None)
+        return judge_undo(classifier, call, await run(call), effect_is_known=recorded is not None)
 
     # Whoever approves a call reads what its undo does.
     undo.__doc__ = inspect.getdoc(function)
@@ -233,7 +250,7 @@ def _with_result(call: Call, recorded: BaseModel | None, results: ResultSerializ
     """Give an undo's call its result, if that is known."""
     # If this process has made the call, it has the object itself, which is more exact than any record.
     if held := held_result.get():
-        return call.with_result(*held)
+        return call.with_result(results.for_declaration(*held))
     return results.add_to(call, recorded)
 
 
@@ -256,15 +273,22 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: ProbeBy, classifie
         if probe_by == "quantity" or isinstance(returned, Quantity):
             returned = _as_matches(returned, probe_by, step)
         if step.baseline is None or step.baseline.earlier is not None:
-            return classifier.probe_result(call, returned)
-
-        # Without a baseline, only an empty answer says anything about this call.
-        with suppress(StillPending):
-            if classifier.probe_result(call, returned) == _NOTHING:
-                return _NOTHING
-        raise ToolRefused(_MAY_BE_ANOTHER_CALL)
+            probed = classifier.probe_result(call, returned)
+        else:
+            probed = _without_baseline(classifier, call, returned)
+        if probed == _NOTHING and step.has_answered and probe_by not in {"key", "reference"}:
+            raise ToolRefused(_MAY_HAVE_OTHER_VALUES)
+        return probed
 
     return replace(tool, probe=probe, probe_by=probe_by)
+
+
+def _without_baseline(classifier: OutcomeClassifier, call: Call, returned: object) -> ProbeResult[BaseModel]:
+    """Judge a probe by values if nothing says what it has shown before the call. Only an empty answer then counts."""
+    with suppress(StillPending):
+        if classifier.probe_result(call, returned) == _NOTHING:
+            return _NOTHING
+    raise ToolRefused(_MAY_BE_ANOTHER_CALL)
 
 
 def _as_matches(returned: object, probe_by: ProbeBy, step: StepContext) -> Matches:

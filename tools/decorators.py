@@ -60,7 +60,7 @@ def compensable(*, undo: Callback, **options: Unpack[CompensableOptions]) -> Too
 
     Example::
 
-        @compensable(undo=lambda call: airline.cancel(call.result["booking_id"]))
+        @compensable(undo=lambda call: airline.cancel(call.result["booking_id"]), refusals=[airline.SoldOut])
         def book_flight(city: str) -> dict:
             return {"booking_id": airline.book(city)}
     """

@@ -104,8 +104,9 @@ class EffectOptions(ToolOptions, total=False):
     """The further keyword arguments of ``compensable``, ``restorable`` and ``irreversible``.
 
     Attributes:
-        success: Returns whether ``call.result`` shows the effect. Declare it if the tool returns its errors.
+        success: Returns whether ``call.result`` shows the whole effect.
         refusals: The exception classes, and the functions of ``call.result``, that mean "no effect".
+        partly_done: Returns whether ``call.result`` shows only a part of the effect. That part is undone at once.
         classify: Judges ``call.error`` before all other rules: ``refused``, ``busy``, ``unavailable`` or None.
         idempotent: Whether a resent call has no second effect; by default, whether the tool takes ``idempotency_key``.
         lands_within: How long the provider may take to apply a request that has reached it; by default three minutes.
@@ -130,6 +131,7 @@ class EffectOptions(ToolOptions, total=False):
 
     success: Predicate | None
     refusals: Sequence[type[Exception] | Predicate] | None
+    partly_done: Predicate | None
     classify: Annotated[Callable[[Call], ErrorClass | None], _TAKES_CALL, _IS_SYNC] | None
     idempotent: bool
     lands_within: _Duration | _Zero
@@ -168,12 +170,15 @@ class CompensableOptions(ProbeOptions, total=False):
     Attributes:
         undo_by: How the undo finds the effect: by ``values``, the default; by an ``id`` that is never used again; or
             without a result, by ``key``, ``fenced_key`` or ``reference``.
+        undo_success: Returns whether ``call.undo_result`` shows that the undo has worked. Without a probe, an undo that
+            returns a text or data needs it.
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is.
         undoable: Returns whether the effect may still be undone: "the order has not shipped". Every step is asked
             before the first undo, and one False leaves the saga whole.
     """
 
     undo_by: Literal["values", "id", "key", "fenced_key", "reference"]
+    undo_success: Predicate | None
     independent_undo: bool
     undoable: Callback | None
 

@@ -1,9 +1,9 @@
 """What the result of a tool's function means for its step, and how a result is recorded.
 
 Many clients return their errors instead of raising them: ``{"ok": False}``, a response with status 500, "Error: ...".
-Taking such a value for a success would commit a saga without its effect, or count a failed undo as done. So
 ``failure_in`` recognizes the common forms, and ``fault_in`` those that quote a timeout, a broken connection or a server
-error. Both only guess, so a match never means that a call had no effect.
+error. Both only guess. So a match may stop a run, but never means that a call had no effect, and the lack of a match
+never means that it has worked.
 """
 
 import inspect
@@ -16,7 +16,7 @@ from functools import reduce
 from http import HTTPStatus
 from subprocess import CompletedProcess
 from types import UnionType
-from typing import Any, Union, cast, get_args, get_origin
+from typing import Any, Never, NoReturn, Union, cast, get_args, get_origin
 
 from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
@@ -98,12 +98,16 @@ class ResultSerializer:
         """Convert a recorded result back to the value that the function returned."""
         return recorded
 
+    def for_declaration(self, returned: object) -> object:
+        """What the functions of a declaration get as ``call.result`` for a value that the tool has returned."""
+        return returned
+
     def add_to(self, call: Call, recorded: BaseModel | None) -> Call:
         """Give a call its recorded result. If that can't be restored, only a function that asks for it fails."""
         if recorded is None:
             return call
         try:
-            return call.with_result(self.restore(recorded))
+            return call.with_result(self.for_declaration(self.restore(recorded)))
         except ToolError as error:
             return call.without_result(error)
 
@@ -115,6 +119,11 @@ def finished(returned: object) -> object:
     if isinstance(returned, Failed):
         raise ToolRefused(returned.reason)
     return returned
+
+
+def has_returned(_call: Call) -> bool:
+    """The ``success`` of a tool that raises all its failures, and whose calls need no further request to its probe."""
+    return True
 
 
 def as_text(content: object) -> str:
@@ -232,10 +241,19 @@ def _is_error(name: str, value: object) -> bool:
             return False
 
 
+def returns_only(annotation: object, *kinds: object) -> bool:
+    """Whether a return annotation allows no other results than these, apart from ``Pending`` and ``Failed``."""
+    allowed = (*kinds, Never, NoReturn, Pending, Failed)
+    return all(member in allowed for member in _members_of(annotation))
+
+
+def _members_of(annotation: object) -> tuple[object, ...]:
+    return get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
+
+
 def result_type(annotation: object) -> object:
     """A function's return annotation without ``Pending`` and ``Failed``."""
-    is_union = get_origin(annotation) in {Union, UnionType}
-    members = get_args(annotation) if is_union else (annotation,)
+    members = _members_of(annotation)
     results: list[Any] = [member for member in members if member is not Pending and member is not Failed]
     if not results:
         return Any

@@ -12,13 +12,12 @@ Each function that a tool declares becomes an activity. A tool ``book`` may have
     book.locks      names the call's locks
     book.owns       asks the application whether the user owns the call's ids
 
-``undo_activities`` has those that concern the undo.
+``undo_activities`` has those that concern the undo, and ``answers`` the lookups that follow a call.
 
-A refusal must be certain: the tool raised ``ToolRefused``, or the call was never sent. After any other exception, and
+A refusal must be certain: the tool or its lookup says so, or the call was never sent. After any other exception, and
 after a timeout, the call may have taken effect.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -38,13 +37,13 @@ from countermand.saga.execution.activity_context import (
     tool_errors,
     within_activity,
 )
+from countermand.saga.execution.answers import CallLookup, lookup_deadline
 from countermand.saga.execution.environment import check_environment
 from countermand.saga.execution.reset_guards import is_reset_run
 from countermand.saga.execution.resets import NOT_RUN_AFTER_RESET
 from countermand.saga.execution.results import (
     UnserializableResult,
     failure_of,
-    log_for_saga,
     recordable_snapshot,
     recorded_args,
     result_for_undo,
@@ -71,17 +70,14 @@ from countermand.saga.model.activity_inputs import (
     undo_activity_name,
     undoable_name,
 )
-from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.default_timeouts import FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import (
+    DoubtfulAnswer,
     NotStarted,
     PartlyDone,
     PresumedRefusal,
     ReturnedRefusal,
     ToolRefused,
-    ToolUnavailable,
 )
-from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
@@ -90,9 +86,8 @@ from countermand.saga.model.serialization import (
     well_formed,
 )
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
-from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
-    INTERACTIVE_RECOVERY_TIMEOUT,
     CallOutcome,
     EffectKind,
     JsonObject,
@@ -101,12 +96,8 @@ from countermand.saga.model.types import (
     ProbeResult,
     StepContext,
 )
-from countermand.saga.pipeline.http_and_network_errors import classify
 from countermand.saga.pipeline.inner_calls import OuterCall
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
-
-_READ_AFTER_WITHIN = timedelta(seconds=10)
-"""How long a call's response may always wait for the read of its object."""
 
 _RATE_TOLERANCE = timedelta(milliseconds=20)
 """A call whose rate slot is this near is made at once: a timer and another activity would take longer."""
@@ -168,7 +159,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
     """Make a call, with the probe and the read that share its activity."""
     tool = outer.tool
     call = outer.call
-    read_deadline = _lookup_deadline(tool)
+    lookup = CallLookup(tool, call, step.args, pipeline, lookup_deadline(tool))
     if not step.has_rate_slot:
         # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
         # whether the call had been made.
@@ -190,41 +181,14 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
         except ReturnedRefusal as refusal:
             # After an unanswered attempt, the saga itself probes a call that is refused.
             if not step.repeated:
-                await _confirm_refusal(refusal, tool, call, args, pipeline)
+                await lookup.confirm_refusal(refusal)
             raise
-
-    if output.result is None or output.failure is not None:
-        return output
-    snapshot = await _read_after(tool, call, step.args, pipeline, deadline=read_deadline)
-    return StepOutput(result=output.result, snapshot=snapshot)
-
-
-async def _confirm_refusal(
-    refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline
-) -> None:
-    """Raise ``ToolUnavailable`` if the tool's probe contradicts a refusal that it has returned.
-
-    A probe that keeps failing proves nothing, so the declaration is then believed, as it would be without a probe.
-    """
-    if tool.probe is None or tool.effect is EffectKind.READ:
-        return
-    within = min(INTERACTIVE_RECOVERY_TIMEOUT, tool.timeout / 2)
-    try:
-        async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, within, call, has_rate_slot=True)):
-            is_found = await _until_answered(partial(finds_effect, tool, call, args))
-    except ToolUnavailable:
-        log_for_saga(f"the probe of {tool.name} keeps failing, so its refusal is believed: fix probe=")
-        return
-    if is_found:
-        raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
-
-
-async def _until_answered(probe: Callable[[], Awaitable[bool | None]]) -> bool | None:
-    pauses = Backoff(0.2, 5).seconds()
-    while True:
-        with suppress(Exception):
-            return await probe()
-        await asyncio.sleep(next(pauses))
+        except DoubtfulAnswer as doubt:
+            await lookup.refuse_if_nothing_changed(doubt)
+            raise
+        if output.result is None or output.failure is not None:
+            return output
+        return await lookup.confirm(output.result)
 
 
 async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool) -> StepOutput:
@@ -279,51 +243,6 @@ def _read(
     return read
 
 
-def _lookup_deadline(tool: ToolSpec) -> float:
-    """When a lookup that starts now has to end, by the event loop's clock."""
-    return asyncio.get_running_loop().time() + tool.lookup_timeout.total_seconds()
-
-
-async def _read_after(
-    tool: ToolSpec, call: StepContext, args: JsonObject, pipeline: AttemptPipeline, *, deadline: float
-) -> ObjectSnapshot | None:
-    """Read the object of a successful call, so that its undo can recognize a later change by another party.
-
-    No failure, not even a cancel, may lose the call's response. An undo can do without this snapshot. So a slow read
-    gets only the time that its activity has left until ``deadline``.
-    """
-    if tool.tracking is None:
-        return None
-    time_left = timedelta(seconds=deadline - asyncio.get_running_loop().time())
-    # A provider may have replayed its response to a resent key. The read is then as late as one that is retried.
-    call = call if tool.idempotent else call.model_copy(update={"attempt": 1})
-    # The read shares its call's rate slot, because the response is not durable until the activity ends.
-    request = AttemptRequest(tool, ToolOperation.READ, max(time_left, _READ_AFTER_WITHIN), call, has_rate_slot=True)
-    try:
-        async with run_attempt(pipeline, request):
-            snapshot = await _read_with_retries(tool.tracking, call, load(tool.args, args))
-            return None if snapshot is None else recordable_snapshot(snapshot)
-    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
-        log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}; check read=")
-        return None
-
-
-async def _read_with_retries(tracking: SnapshotReaders, call: StepContext, args: BaseModel) -> ObjectSnapshot | None:
-    """Repeat a read after a transient fault. Without its value, a person may have to decide on the undo."""
-
-    async def read(attempt: int) -> ObjectSnapshot | None:
-        return await tracking.after(call.model_copy(update={"attempt": max(attempt, call.attempt)}), args)
-
-    for attempt in range(1, PROBE_ATTEMPTS + 1):
-        try:
-            return await read(attempt)
-        except Exception as error:
-            if not classify(error).is_transient:
-                raise
-            await asyncio.sleep(FIRST_RETRY_PAUSE.total_seconds())
-    return await read(PROBE_ATTEMPTS + 1)
-
-
 def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that asks whether a call took effect, and polls a call that is pending."""
 
@@ -332,7 +251,7 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         # Read these first: an attempt that ends while the probe runs may land just after the probe's read.
         may_still_land = pipeline.attempts.may_still_land(step.call)
         attempt_runs = pipeline.attempts.is_running(step.call)
-        read_deadline = _lookup_deadline(tool)
+        deadline = lookup_deadline(tool)
         async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, tool.lookup_timeout, step.call)):
             await check_environment(step.call)
             stored = StepPayloads(step.args, None, step.snapshot)
@@ -364,7 +283,7 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             with suppress(UnserializableResult):
                 result = result_payload(tool, probed.result)
         if step.recovering and result is not None:
-            snapshot = await _read_after(tool, call, stored.args, pipeline, deadline=read_deadline)
+            snapshot = await CallLookup(tool, call, stored.args, pipeline, deadline).read_object()
         if probed.answer is ProbeAnswer.NOT_LANDED and snapshot is not None and snapshot.changed_nothing:
             answer = ProbeAnswer.LANDED if step.accepts_unchanged else ProbeAnswer.NOT_LANDED
             return ProbeOutput(answer=answer, result=result, snapshot=snapshot, is_unchanged=True)

@@ -22,9 +22,11 @@ from countermand.saga.model.activity_inputs import (
     REFUSED,
     REQUEST_FAILED,
     UNAVAILABLE,
+    answer_as_detail,
 )
 from countermand.saga.model.errors import (
     BrokenCallback,
+    DoubtfulAnswer,
     NotCalled,
     RequestFailed,
     ToolRefused,
@@ -114,8 +116,14 @@ async def tool_errors() -> AsyncGenerator[None]:
         raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=EXPECTED) from None
     except ToolUnavailable as error:
         _log_if_shortened(error)
+        answer = [answer_as_detail(well_formed(error.answer))] if isinstance(error, DoubtfulAnswer) else []
         raise ApplicationError(
-            as_one_line(error), error.kind, type=UNAVAILABLE, next_retry_delay=error.retry_after, category=EXPECTED
+            as_one_line(error),
+            error.kind,
+            *answer,
+            type=UNAVAILABLE,
+            next_retry_delay=error.retry_after,
+            category=EXPECTED,
         ) from None
     except ValidationError as error:
         # A retry can't fix it, and the call may have had its effect.

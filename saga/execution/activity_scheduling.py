@@ -230,7 +230,7 @@ async def look_up(
 ) -> ProbeOutput:
     """Run a step's probe, and leave the step as it is. Raises ``ActivityError``."""
     # A probe counts its own attempts.
-    call = step.call.model_copy(update={"attempt": 1})
+    call = step.call.model_copy(update={"attempt": 1, "has_answered": step.has_doubtful_answer})
     given = StepInput(
         call=call,
         args=step.args,
@@ -351,8 +351,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
     """The input of a step's compensation, without arguments and result if these are large."""
     given = slim([step.recorded()], INLINE_BYTES)[0]
     # A probe by values may find a later, equal call by now, so it never replaces a result.
-    finds_very_call = step.tool.probe is not None and not step.tool.probes_by_values
-    can_find_effect_without_result = step.tool.undoes_by_key or finds_very_call
+    can_find_effect_without_result = step.tool.undoes_by_key or step.tool.has_exact_lookup
     if step.undo.recheck is not None and can_find_effect_without_result:
         # A late attempt may have created another resource than the result names.
         given = _without_result(given)
@@ -364,6 +363,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
             "attempt": attempt,
             "overwrite": overwrite,
             "may_be_redone": is_reported and step.is_undo_for_unanswered_attempt,
+            "has_answered": step.has_doubtful_answer,
         }
     )
     lands_within = step.tool.undo_timeout + step.tool.late_window(step.call)

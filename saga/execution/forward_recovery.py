@@ -12,6 +12,7 @@ declares ``lands_within`` of 20 seconds and ``visible_within`` of 5::
     175 s    the probe would show it, and finds nothing: the call is resent
 
 After a rejection no request is on its way, so only the last part applies. The tool may have written before it.
+After an answer, an empty probe by values never counts (``answers.py``).
 
 Recovery ends at its deadline, which counts from the call's first fault. The step then fails, and its saga rolls back.
 A saga that is past its pivot can't roll back, so its recovery continues in the background.
@@ -49,6 +50,7 @@ from countermand.saga.model.activity_inputs import (
     InnerVerdict,
     ProbeOutput,
     StepOutput,
+    answer_in,
 )
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import (
@@ -192,6 +194,7 @@ class ForwardRecovery:
             return _AttemptFault(FaultKind.PERMANENT, CauseKind.CANCELLED, "cancelled while it ran", is_lost=True)
         except ActivityError as error:
             self._record_inner(inner_verdicts_of(error))
+            step.forward.record_answer(answer_in(getattr(error.cause, "details", ())))
             if missed_heartbeat(error):
                 self._missed_heartbeats += 1
             return self._fault_of(error, was_adopted=step.call.request != request)
@@ -358,6 +361,10 @@ class ForwardRecovery:
         # Say an order goes from "paid" through "packing" to "shipped". A later read may show the intended value.
         may_be_under_way = finding is ProbeFinding.CANNOT_TELL and self._tool.is_restorable and may_be_hidden
         if may_have_effect and may_be_under_way and workflow.patched("an update may be under way"):
+            finding = ProbeFinding.UNAVAILABLE
+        # The probe can't rule out the effect of a call that has answered. But it may yet find one that lands late.
+        may_yet_show = self._step.has_doubtful_answer and self._tool.probes_by_values and may_be_hidden
+        if finding is ProbeFinding.CANNOT_TELL and may_yet_show:
             finding = ProbeFinding.UNAVAILABLE
         is_found_bare = finding is ProbeFinding.EFFECT and self._step.forward.result is None and not self._step.polling
         evidence = RecoveryEvidence(

@@ -74,9 +74,11 @@ def _recorded_undo(step: RecordedStep | None) -> UndoOutput | None:
     match step:
         case RecordedStep(compensation=CompensationStatus.DONE | CompensationStatus.NOOP):
             return UndoOutput(effective=step.compensation is CompensationStatus.DONE, evidence=step.evidence)
-        case RecordedStep(check=UndoRecheck(was_undone=was_undone)):
+        case RecordedStep(compensation=CompensationStatus.UNCLEAR):
+            return UndoOutput(effective=True, evidence=step.evidence, unclear_answer=step.unclear_answer)
+        case RecordedStep(check=UndoRecheck() as check):
             # The undo has finished, and its recheck has not.
-            return UndoOutput(effective=was_undone, evidence=step.evidence)
+            return UndoOutput(effective=check.was_undone, evidence=step.evidence, unclear_answer=check.unclear_answer)
         case _:
             return None
 

@@ -27,7 +27,7 @@ from countermand.saga.execution.undo import recheck_inline, undo_step
 from countermand.saga.execution.undo_order import possible_creators_of, rollback_state, waiting_undos
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import UNDONE, SagaState
 from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 
@@ -62,7 +62,7 @@ async def _keep_finished(ledger: SagaLedger) -> None:
 
     await undo_in_reverse(ledger)
     state = rollback_state(ledger.steps, revoked=False)
-    ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
+    ledger.enter(SagaState.KEPT if state in UNDONE else state)
 
 
 def _finished_steps(steps: Sequence[SagaStep]) -> list[SagaStep]:
@@ -193,7 +193,7 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
 
 
 def _needs_undo(step: SagaStep) -> bool:
-    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.undo.is_left
+    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.is_left
 
 
 async def stop_steps(steps: list[SagaStep]) -> None:

@@ -35,15 +35,13 @@ from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.ledger.steps import RecordedStep, merged_keys, reported_compensation
 from countermand.saga.model.activity_inputs import DEFAULT_RULES, RESERVE_LIMIT, InnerCallRules, StepOutput
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.exception_formatting import as_one_line, as_time
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.reports import (
     CauseKind,
     CompensationStatus,
-    Residual,
-    ResidualStatus,
     RollbackCause,
     StepReport,
 )
@@ -105,6 +103,7 @@ class SagaStep:
             forward=ForwardCallState(
                 outcome=recorded.outcome,
                 result=recorded.result,
+                answer=recorded.answer,
                 succeeded_at=recorded.ended,
                 snapshot=recorded.snapshot,
                 has_unanswered_attempt=recorded.stray_attempt,
@@ -118,6 +117,7 @@ class SagaStep:
                 error=recorded.message,
                 has_failed=recorded.compensation is CompensationStatus.FAILED,
                 evidence=recorded.evidence,
+                unclear_answer=recorded.unclear_answer,
                 recheck=recorded.check,
                 watched_since=recorded.watched_since,
                 lands_until=recorded.undo_lands_until,
@@ -142,6 +142,7 @@ class SagaStep:
             # A call that has no outcome yet may have its effect at any time.
             outcome=self.forward.outcome or CallOutcome.UNKNOWN,
             result=self.forward.result,
+            answer=self.forward.answer,
             ended=self.forward.succeeded_at,
             snapshot=self.forward.snapshot,
             vouched_by=self.undo.vouched_by,
@@ -152,6 +153,7 @@ class SagaStep:
             compensation=self.undo.status,
             undo_no=self.undo.no,
             evidence=self.undo.evidence,
+            unclear_answer=self.undo.unclear_answer,
             check=self.undo.recheck,
             watched_since=self.undo.watched_since,
             undo_lands_until=self.undo.lands_until,
@@ -284,11 +286,26 @@ class SagaStep:
     @property
     def awaits_recheck(self) -> bool:
         """True if the step was undone, but an attempt may still arrive, or its effect may not be visible yet."""
-        if self.undo.status not in {CompensationStatus.DONE, CompensationStatus.NOOP}:
+        if self.undo.status not in {CompensationStatus.DONE, CompensationStatus.NOOP, CompensationStatus.UNCLEAR}:
             return False
         if self.undo.recheck is not None and self.undo.recheck.is_last:
             return False
         return self.may_land_late or self.undo.evidence == "doubtful"
+
+    @property
+    def stays_unclear(self) -> bool:
+        """True if nothing says whether the step's undo has worked, and no recheck will."""
+        return self.undo.status is CompensationStatus.UNCLEAR and not self.awaits_recheck
+
+    @property
+    def is_left(self) -> bool:
+        """True if the step's effect may remain, and neither an undo nor a decision is to follow."""
+        return self.undo.is_left or self.stays_unclear
+
+    @property
+    def has_doubtful_answer(self) -> bool:
+        """True if the call has returned, and nothing has shown since what it has done."""
+        return bool(self.forward.answer) and self.forward.result is None
 
     @property
     def is_undo_for_unanswered_attempt(self) -> bool:
@@ -332,14 +349,14 @@ class SagaStep:
             return is_being_probed and self.undo.watched_since is not None and self.undo.retries is None
         has_rechecks_left = self.awaits_recheck or self.is_being_rechecked
         # While ``polling`` is set, the provider is still working on an undo, so an effect may remain.
-        return self.may_land_late and self.polling is None and has_rechecks_left
+        return self.may_land_late and self.polling is None and has_rechecks_left and not self.undo.unclear_answer
 
     @property
     def is_retried(self) -> bool:
         """True if the step's undo or probe is being tried. If that lasts, operators hear of a slow rollback."""
         if self.undo.status is not CompensationStatus.PENDING or self.polling is not None:
             return False
-        if self.is_watched:
+        if self.is_watched or self.undo.unclear_answer:
             # A recheck is routine. It counts only once it fails and is retried.
             return self.undo.retries is not None and self.undo.retries.attempts > 1
         return True
@@ -384,8 +401,9 @@ class SagaStep:
 
     @property
     def needs_operator(self) -> bool:
-        """True if the step may be in effect, and no undo is under way."""
-        return self.may_be_in_effect and self.undo.status is not CompensationStatus.PENDING
+        """True if the step may be in effect, and no undo is under way or has answered."""
+        has_no_undo = self.undo.status not in {CompensationStatus.PENDING, CompensationStatus.UNCLEAR}
+        return self.may_be_in_effect and has_no_undo
 
     @property
     def is_waiting(self) -> bool:
@@ -396,8 +414,9 @@ class SagaStep:
     def in_doubt(self) -> bool:
         """True if the outcome is unknown, and no response, key or probe can identify the effect."""
         has_result_ref = self.payload_ref is not None and bool(self.payload_ref.result)
-        has_answered = self.forward.result is not None or has_result_ref
-        can_be_identified = has_answered or self.tool.undoes_without_result(self.call) or self.tool.probe is not None
+        has_result = self.forward.result is not None or has_result_ref
+        can_be_probed = self.tool.has_exact_lookup if self.has_doubtful_answer else self.tool.probe is not None
+        can_be_identified = has_result or self.tool.undoes_without_result(self.call) or can_be_probed
         return self.forward.outcome is CallOutcome.UNKNOWN and not can_be_identified
 
     async def until_next_recheck(self) -> bool:
@@ -565,92 +584,4 @@ class SagaStep:
             vouched_by=self.undo.vouched_by,
             repeated=self.was_done_before,
             resends=self.call.resends,
-        )
-
-    def residual(self, waits_for: SagaStep | None = None) -> Residual:
-        """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
-        if self.is_watched:
-            return self._watching()
-        is_being_undone = self.undo.status is CompensationStatus.PENDING
-        # A conflict is out of date once an operator has had the undo run again, or has removed the effect by hand.
-        if self.undo.conflict is not None and not is_being_undone and not self.leaves_no_effect:
-            return self._in_conflict()
-        return self._not_undone(waits_for)
-
-    def _not_undone(self, waits_for: SagaStep | None) -> Residual:
-        """The residual of a step that is neither watched nor in conflict. The first situation that applies is shown."""
-        name = self.tool.name
-        undo = self.tool.undo_name
-        error = as_one_line(self.undo.error)
-        is_being_undone = self.undo.status is CompensationStatus.PENDING
-        if self.in_doubt:
-            status = ResidualStatus.IN_DOUBT
-            message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
-        elif is_being_undone and self.irreversible:
-            status = ResidualStatus.RETRYING
-            message = f"{name} may have had its effect, and is probed again"
-        elif is_being_undone and self.polling is not None:
-            status = ResidualStatus.PENDING
-            message = str(self.polling.pending)
-        elif self.awaits_recheck or self.is_being_rechecked:
-            status = ResidualStatus.SECOND_CHECK
-            message = f"{name} will be checked again, because its effect was not found yet"
-        elif waits_for is not None and waits_for.undo.holds_saga:
-            status = ResidualStatus.WAITING
-            progress = "was not run" if self.undo.no is None else "may have had its effect, and is not retried"
-            message = f"{undo} {progress}, because step {waits_for.no} ({waits_for.tool.name}) stays in effect"
-        elif waits_for is not None:
-            status = ResidualStatus.WAITING
-            until = "is known to have no effect" if waits_for.irreversible else "is undone"
-            message = f"{undo} waits until step {waits_for.no} ({waits_for.tool.name}) {until}"
-        elif is_being_undone:
-            status = ResidualStatus.RETRYING
-            message = f"{undo} is being retried: {error}" if error else f"{undo} is under way"
-        elif error and not self.irreversible:
-            status = ResidualStatus.FAILED
-            message = f"{undo} failed: {error}"
-        elif self.forward.outcome is CallOutcome.UNKNOWN:
-            status = ResidualStatus.IN_DOUBT
-            message = f"{name} may have had its effect"
-        else:
-            status = ResidualStatus.IN_EFFECT
-            message = f"{name} had its effect"
-        return Residual(step_no=self.no, key=self.call.step_key, tool=name, message=message, status=status)
-
-    def _in_conflict(self) -> Residual:
-        """The residual of a step whose undo has stopped, because it would overwrite another party's change."""
-        if self.undo.is_conflict_accepted:
-            status = ResidualStatus.IN_EFFECT
-            what = "gave way to a later change"
-        elif self.forward.outcome is CallOutcome.UNKNOWN:
-            status = ResidualStatus.IN_DOUBT
-            what = "is in doubt"
-        else:
-            status = ResidualStatus.CONFLICT
-            what = "stays in effect" if self.undo.holds_saga else "is in conflict with a later change"
-        return Residual(
-            step_no=self.no,
-            key=self.call.step_key,
-            tool=self.tool.name,
-            message=f"{self.tool.name} {what}: {as_one_line(self.undo.error)}",
-            status=status,
-            conflict=self.undo.conflict,
-        )
-
-    def _watching(self) -> Residual:
-        """The residual of a step that has no known effect, but whose request may still arrive."""
-        ends = self.undo.watched_since + self.window if self.undo.watched_since else None
-        until = f" until {as_time(ends)}" if ends else ""
-        has_finished_a_recheck = self.undo.recheck is not None and (
-            self.undo.recheck.no > 1 or not self.is_being_rechecked
-        )
-        return Residual(
-            step_no=self.no,
-            key=self.call.step_key,
-            tool=self.tool.name,
-            message=f"{self.tool.name} got no answer, so we are still watching for a late request{until}",
-            status=ResidualStatus.WATCHING,
-            watched_until=ends,
-            # An irreversible call was probed before its watch began.
-            checked=has_finished_a_recheck or self.irreversible,
         )

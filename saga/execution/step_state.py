@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from temporalio import workflow
 
 from countermand.saga.execution.timers import UndoRetrySchedule
-from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoEvidence, UndoRecheck
+from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoEvidence, UndoOutput, UndoRecheck
 from countermand.saga.model.conflicts import NOT_UNDOABLE, Conflict
 from countermand.saga.model.reports import CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, JsonObject, ObjectSnapshot, ProbeAnswer
@@ -179,6 +179,7 @@ class ForwardCallState:
     Attributes:
         activity: The latest activity of the call; None if none was scheduled.
         outcome: None while the call runs or is pending at its provider.
+        answer: What the tool has returned, in words, if nothing has confirmed that as a success.
         succeeded_at: When the saga learned that the call has succeeded, if that is known.
         snapshot: What the saga read of the object that the call changes.
         completed_by: Who reported the outcome, for the audit log.
@@ -196,6 +197,7 @@ class ForwardCallState:
     activity: asyncio.Task[StepOutput] | None = field(default=None, repr=False)
     outcome: CallOutcome | None = None
     result: JsonObject | None = None
+    answer: str = ""
     succeeded_at: datetime | None = None
     failure: RollbackCause | None = None
     snapshot: ObjectSnapshot | None = None
@@ -229,6 +231,10 @@ class ForwardCallState:
         """Record that a request may still reach the provider."""
         self.has_unanswered_attempt = True
 
+    def record_answer(self, answer: str) -> None:
+        """Keep the newest answer. An attempt without one leaves the earlier one in place."""
+        self.answer = answer or self.answer
+
     def record_request_in_transit(self, *, is_lost: bool) -> None:
         """Record that an unanswered attempt was not rejected, and whether its worker went silent."""
         self.had_request_in_transit = True
@@ -237,6 +243,8 @@ class ForwardCallState:
     def record_partial_effect(self) -> None:
         """Record that a probe has found only a part of the effect, whose rest may still land."""
         self.partly_done = True
+        # The probe sees what the call has done, so it can also tell when that is gone.
+        self.answer = ""
 
     def rule_out_late_request(self) -> None:
         """Record that no unanswered request can arrive any more."""
@@ -353,6 +361,7 @@ class UndoState:
         has_failed: The latest attempt has failed, and no other has started.
         retries: The schedule of the undo's retries in the background, while they last.
         evidence: What the latest undo showed. With ``doubtful``, the effect may only be invisible so far.
+        unclear_answer: What it returned, if its status is ``UNCLEAR``.
         recheck: The latest recheck that started since the undo.
         watched_since: When the watch for a late or invisible effect started.
         lands_until: Until when the request of an unanswered attempt may arrive, if the undo needs its locks for that.
@@ -373,6 +382,7 @@ class UndoState:
     has_failed: bool = False
     retries: UndoRetrySchedule | None = None
     evidence: UndoEvidence = "returned"
+    unclear_answer: str = ""
     recheck: UndoRecheck | None = None
     watched_since: datetime | None = None
     lands_until: datetime | None = None
@@ -446,13 +456,12 @@ class UndoState:
         """Record that a request may still reach the provider, even after a retry has succeeded."""
         self.lands_until = max(lands_until, self.lands_until or lands_until)
 
-    def succeed(self, *, effective: bool, evidence: UndoEvidence) -> None:
-        """Record that the undo finished, and whether it found an effect to remove."""
-        # A recheck that finds nothing must not hide that an earlier undo removed an effect.
-        was_undone_before = self.recheck is not None and self.recheck.was_undone
-        self.status = CompensationStatus.DONE if effective or was_undone_before else CompensationStatus.NOOP
+    def finish(self, undone: UndoOutput) -> None:
+        """Record that the undo has ended without an error."""
+        self.status = undone.status_after(self.recheck)
         self.has_failed = False
-        self.evidence = evidence
+        self.evidence = undone.evidence
+        self.unclear_answer = undone.unclear_answer
 
     def fail(self, error: str, *, may_retry: bool = False, conflict: Conflict | None = None) -> None:
         """Record a failed attempt. Without ``may_retry``, the step needs an operator."""
@@ -479,17 +488,19 @@ class UndoState:
     def start_recheck(self, *, is_last: bool) -> None:
         """Make the undo due again, to look for an effect that arrived since.
 
-        The undo gets a new key only if no earlier undo had an effect; see ``SagaStep.undo_key``.
+        The undo gets a new key only if no earlier undo may have had an effect; see ``SagaStep.undo_key``.
         """
         no = self.recheck.no + 1 if self.recheck else 1
-        was_undone = self.status is CompensationStatus.DONE
+        was_undone = self.status in {CompensationStatus.DONE, CompensationStatus.UNCLEAR}
         if was_undone:
             key_suffix = self.recheck.key_suffix if self.recheck else ""
         else:
             # The last key has no number. A recovery that missed some rechecks counts from too low a number, and its
             # last recheck must not get a key that was used before.
             key_suffix = ":again" if is_last else f":again:{no}"
-        self.recheck = UndoRecheck(no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix)
+        self.recheck = UndoRecheck(
+            no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix, unclear_answer=self.unclear_answer
+        )
         self.schedule()
 
     # Operators' decisions.
@@ -514,5 +525,5 @@ class UndoState:
 
     def resolve_manually(self, operator: str, *, is_verified: bool) -> None:
         """Record that an operator removed the effect, and whether a probe confirms that."""
-        self.succeed(effective=True, evidence="verified" if is_verified else "returned")
+        self.finish(UndoOutput(effective=True, evidence="verified" if is_verified else "returned"))
         self.vouched_by = operator

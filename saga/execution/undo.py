@@ -4,10 +4,11 @@ An undo changes its step's ``undo.status``::
 
     NONE --> PENDING --> DONE      the undo has removed the effect
                      --> NOOP      the undo has found nothing to remove
+                     --> UNCLEAR   the undo has answered, and nothing says what that means: the rollback goes on
                      --> FAILED    the undo was refused, or unavailable for too long: an operator decides
 
 An undo stays ``PENDING`` while it can be retried, while its provider has not finished, or while it waits for the undo
-of a later step. A recheck for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
+of a later step. A recheck for a late effect takes a step from any of the first three back to ``PENDING``.
 
 An undo looks ahead. Say step 1 has placed an order, and step 2 has paid for it. Before the refund, step 1 is asked
 whether it may still be undone. If the order has shipped, step 1 is ``FAILED`` with a conflict, and the refund waits.
@@ -217,7 +218,7 @@ def _record_response(step: SagaStep, undone: UndoOutput) -> None:
 
     if undone.was_partial:
         step.forward.record_partial_effect()
-    step.undo.succeed(effective=undone.effective, evidence=undone.evidence)
+    step.undo.finish(undone)
     step.stop_polling()
 
 
@@ -227,7 +228,7 @@ def _record_completion(step: SagaStep, completion: StepCompletion) -> None:
     if completion.failure:
         step.undo.revert(completion.failure)
     else:
-        step.undo.succeed(effective=True, evidence=step.undo.evidence)
+        step.undo.finish(UndoOutput(effective=True, evidence=step.undo.evidence))
 
 
 def _record_busy(step: SagaStep, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
@@ -296,7 +297,7 @@ def _found_nothing_new(step: SagaStep) -> bool:
     """Whether a recheck changed nothing, and another follows. Such rechecks would only fill the audit log."""
     if step.undo.recheck is None or not step.awaits_recheck:
         return False
-    return step.was_undone == step.undo.recheck.was_undone
+    return step.undo.status is CompensationStatus.UNCLEAR or step.was_undone == step.undo.recheck.was_undone
 
 
 async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) -> None:

@@ -30,6 +30,7 @@ from countermand.saga.execution.results import (
 )
 from countermand.saga.execution.undo_verification import (
     as_forward_call,
+    clarified_by_probe,
     finds_effect,
     recheck_by_probe,
     undo_without_result,
@@ -188,6 +189,7 @@ async def _undo_step(
             if must_ask:
                 await _raise_objection(tool, loaded, refusal)
             raise
+    output = clarified_by_probe(output, tool, loaded.call, is_recheck=step.check is not None)
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 

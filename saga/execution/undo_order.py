@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pydantic import JsonValue
 
 from countermand.saga.execution.step import SagaStep
+from countermand.saga.execution.step_residuals import residual_of
 from countermand.saga.model.reports import CompensationStatus, Residual, SagaState
 from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.types import CallOutcome
@@ -110,7 +111,7 @@ def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaSte
     """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
     for purchase in filter(step.covers, steps):
         is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
-        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted
+        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted or purchase.stays_unclear
         if is_being_undone and not is_left:
             return purchase
     return None
@@ -119,18 +120,18 @@ def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaSte
 def residuals_of(steps: Sequence[SagaStep]) -> tuple[Residual, ...]:
     """Return a ``Residual`` for each step whose effect is not known to be gone."""
     waiting = waiting_undos(steps)
-    return tuple(step.residual(waiting.get(step)) for step in steps if step.is_residual)
+    return tuple(residual_of(step, waiting.get(step)) for step in steps if step.is_residual)
 
 
 def rollback_state(steps: Sequence[SagaStep], *, revoked: bool) -> SagaState:
     """Return the state of a saga that is undoing ``steps``.
 
-    Two kinds of effects are expected to remain: the irreversible steps of a revoked saga, and a conflict that an
-    operator accepted. They lead to ``PARTLY_COMPENSATED``, which needs no further decision.
+    Three kinds of effects are expected to remain: the irreversible steps of a revoked saga, a conflict that an operator
+    accepted, and one whose undo is unclear. They lead to ``PARTLY_COMPENSATED``, which needs no further decision.
     """
 
     def is_expected(step: SagaStep) -> bool:
-        return step.undo.is_conflict_accepted or (revoked and step.irreversible)
+        return step.undo.is_conflict_accepted or step.stays_unclear or (revoked and step.irreversible)
 
     residuals = [step for step in steps if step.is_residual]
     if not residuals:

@@ -11,6 +11,8 @@ An undo that has answered runs again if a key or an id names the effect (``ToolS
 is rechecked by its probe alone. If no probe can tell, it is believed that it has removed the effect, but not that there
 was none, unless the provider must show the call by then. Such an undo runs once more, when that time has come.
 
+An undo whose answer is unclear (``tools/undo_answers.py``) is never believed: only its probe can verify it.
+
 A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
 
 A tool that ``undoes_by_key`` finds a call's effect by its idempotency key, so its undo is safe without the call's
@@ -159,7 +161,7 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
     """
     is_found = await _finds_after_undo(tool, call, args, within=0)
     if is_found is False:
-        return UndoOutput(effective=False, evidence="verified")
+        return UndoOutput(effective=False, evidence="verified", unclear_answer=check.unclear_answer)
     is_found_by_id = is_found and call.baseline is not None and call.baseline.is_own_an_id
     if tool.undo_names_effect or is_found_by_id:
         return None
@@ -173,9 +175,21 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
             return None
     # Until the last recheck, the probe may lag behind the undo.
     if not is_found or not check.is_last:
-        return UndoOutput(effective=False)
+        return UndoOutput(effective=False, unclear_answer=check.unclear_answer)
     _check_overwrite_chosen(call, _EQUAL_FOUND)
     return None
+
+
+def clarified_by_probe(undone: UndoOutput, tool: ToolSpec, call: StepContext, *, is_recheck: bool) -> UndoOutput:
+    """Drop an undo's unclear answer if the probe has verified the undo.
+
+    A probe by values must have seen the effect. It never finds an order that the shop has placed with other values.
+    """
+    # A first undo is verified only if its probe has found the effect before, unless its tool is fenced.
+    has_seen_effect = not (is_recheck or tool.fenced) or (call.baseline is not None and call.baseline.was_seen)
+    if undone.evidence == "verified" and (has_seen_effect or not tool.probes_by_values):
+        return undone.model_copy(update={"unclear_answer": ""})
+    return undone
 
 
 def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
@@ -317,7 +331,7 @@ async def _undo_by_probe(
             return await _undo_finished(tool, undo, call, args, probed.result)
         _check_is_own_effect(tool, call)
         undone = await undo(call, args, probed.result)
-        return UndoOutput(**dict(undone), was_partial=probed.answer is ProbeAnswer.INCOMPLETE)
+        return UndoOutput.model_validate({**dict(undone), "was_partial": probed.answer is ProbeAnswer.INCOMPLETE})
 
     if was_pending_until_now and not probed.failure:
         # Some probes find a pending call only once it has finished, so "not landed" does not mean that it has ended.

@@ -48,6 +48,7 @@ from countermand.saga.model.activity_inputs import (
     StepOutput,
     UndoInput,
     UndoOutput,
+    answer_in,
 )
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.default_timeouts import APPEND
@@ -179,6 +180,7 @@ class _HistoryReader:
             is_refusal=error.type == REFUSED,
             is_final=error.non_retryable,
             is_reverted=REQUEST_FAILED in details,
+            answer=answer_in(details),
             conflict=Conflict.model_validate(details[0]) if error.type == CONFLICT else None,
         )
 

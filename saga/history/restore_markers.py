@@ -98,7 +98,7 @@ def held_for_operator(step: RecordedStep) -> RecordedStep:
         message = "it was under way in the backup, and may have finished"
         return step.model_copy(update={"compensation": CompensationStatus.FAILED, "message": message})
 
-    if step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
+    if step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP, CompensationStatus.UNCLEAR}:
         # Marking the last recheck as done prevents further ones.
         check = step.check or UndoRecheck(was_undone=step.compensation is CompensationStatus.DONE)
         last_recheck = check.model_copy(update={"is_last": True})

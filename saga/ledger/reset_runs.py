@@ -37,11 +37,13 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     return forward.changed(
         stray_attempt=known.stray_attempt or other.stray_attempt,
         lost_attempt=known.lost_attempt or other.lost_attempt,
+        answer=known.answer or other.answer,
         partly_done=known.partly_done or other.partly_done,
         has_removed_part=known.has_removed_part or other.has_removed_part,
         started=min(start_times, default=None),
         compensation=undo.compensation,
         evidence=undo.evidence,
+        unclear_answer=undo.unclear_answer,
         check=undo.check,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
@@ -66,6 +68,7 @@ def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
         CompensationStatus.NONE,
         CompensationStatus.PENDING,
         CompensationStatus.FAILED,
+        CompensationStatus.UNCLEAR,
         CompensationStatus.NOOP,
         CompensationStatus.DONE,
     )

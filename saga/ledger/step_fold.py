@@ -52,7 +52,8 @@ def _after_outcome(
         case Probed():
             return _probed(step, event.output, event.at)
         case UndoEnded() if _is_for_known_part(step, event.given):
-            return step.changed(has_removed_part=isinstance(event.end, UndoOutput) and event.end.effective)
+            is_done = isinstance(event.end, UndoOutput) and event.end.status_after(None) is CompensationStatus.DONE
+            return step.changed(has_removed_part=is_done)
         case UndoEnded():
             return _undo_ended(step, event)
         case UndoUnanswered():
@@ -68,6 +69,7 @@ def _call_sent(earlier: RecordedStep | None, sent: CallSent) -> RecordedStep:
         args=sent.given.args,
         snapshot=sent.given.snapshot,
         outcome=CallOutcome.UNKNOWN,
+        answer=earlier.answer if earlier else "",
         lost_attempt=True,
         follows_lost_attempt=earlier is not None and earlier.lost_attempt,
         started=earlier.started if earlier else sent.at,
@@ -96,7 +98,8 @@ def _attempt_ended(step: RecordedStep, ended: CallEnded) -> RecordedStep:
         case NotTaken():
             message = "no process took it"
             return step.changed(outcome=CallOutcome.REFUSED, stray_attempt=False, message=message, ended=ended.at)
-        case Raised(message=message, is_refusal=is_refusal):
+        case Raised(message=message, is_refusal=is_refusal, answer=answer):
+            step = step.changed(answer=answer or step.answer)
             outcome = CallOutcome.REFUSED if is_refusal else CallOutcome.UNKNOWN
             return step.changed(outcome=outcome, stray_attempt=not is_refusal, message=message, ended=ended.at)
         case NoAnswer():
@@ -208,7 +211,7 @@ def _step_from_undo(sent: UndoSent) -> RecordedStep:
     return RecordedStep(
         tool=given.tool,
         # The undo's own key, and an operator's decision to overwrite a conflict, are no part of the call.
-        call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
+        call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None, "has_answered": False}),
         args=given.args,
         outcome=CallOutcome.DONE if has_answered else CallOutcome.UNKNOWN,
         result=given.result,
@@ -245,10 +248,9 @@ def _with_undo_response(step: RecordedStep, undone: UndoOutput, ended: UndoEnded
     step = step.changed(inner_keys=merged_keys(step.inner_keys, undone.inner_keys))
     if undone.pending is not None:
         return step.changed(pending=undone.pending.of_step(step.tool, ended.given.call, ended.at, step.pending))
-    # A recheck that finds nothing must not hide that an earlier undo has removed an effect.
-    was_undone = undone.effective or (step.check is not None and step.check.was_undone)
     return step.changed(
-        compensation=CompensationStatus.DONE if was_undone else CompensationStatus.NOOP,
+        compensation=undone.status_after(step.check),
+        unclear_answer=undone.unclear_answer,
         partly_done=step.partly_done or undone.was_partial,
         evidence=undone.evidence,
         undo_ended=ended.at,

@@ -47,6 +47,7 @@ class RecordedStep(FrozenModel):
     args: JsonObject
     outcome: CallOutcome
     result: JsonObject | None = None
+    answer: Text = Field(default="", exclude_if=not_, description="What it returned, if that was no confirmed success.")
     snapshot: OptionalSnapshot = None
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
     stray_attempt: bool = Field(default=True, description="False only if no attempt can take effect late.")
@@ -76,6 +77,7 @@ class RecordedStep(FrozenModel):
         default=(), exclude_if=not_, description="The keys with which its undos have called declared tools."
     )
     evidence: UndoEvidence = "returned"
+    unclear_answer: Text = Field(default="", exclude_if=not_, description="What its undo returned, if that is unclear.")
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     is_settled: bool = Field(default=False, exclude_if=not_, description="Its saga has ended with it as it is.")
     is_conflict_accepted: bool = Field(default=False, exclude_if=not_)
@@ -114,8 +116,8 @@ class RecordedStep(FrozenModel):
 
     @property
     def is_left(self) -> bool:
-        """Whether an operator has decided to leave the step's effect in place."""
-        return self.is_given_up or self.is_conflict_accepted
+        """Whether the step's effect is left in place: by an operator's decision, or after an unclear undo."""
+        return self.is_given_up or self.is_conflict_accepted or self.compensation is CompensationStatus.UNCLEAR
 
     @property
     def is_unresolved(self) -> bool:

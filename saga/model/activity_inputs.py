@@ -5,15 +5,16 @@ and a result that were too large to pass on.
 """
 
 import re
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from operator import not_
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, TypeAdapter
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import CauseKind
+from countermand.saga.model.reports import CauseKind, CompensationStatus
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     CallOutcome,
@@ -57,6 +58,8 @@ UndoEvidence = Literal["returned", "verified", "doubtful"]
 
 ``doubtful``: the call was done, but the undo or the probe did not find it. The provider may not show it yet.
 """
+
+_TEXT = TypeAdapter[str](Text)
 
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
@@ -155,12 +158,14 @@ class UndoRecheck(FrozenModel):
         is_last: Whether it began after the time in which an effect can arrive or be hidden.
         was_undone: Whether an earlier undo or recheck had an effect.
         key_suffix: What tells its idempotency key from that of the step's first undo.
+        unclear_answer: That of the ``UndoOutput`` before it.
     """
 
     no: int = 1
     is_last: bool = True
     was_undone: bool = False
     key_suffix: str = ""
+    unclear_answer: Text = Field(default="", exclude_if=not_)
 
 
 class UndoInput(FrozenModel):
@@ -199,12 +204,22 @@ class UndoOutput(UndoResult):
     Attributes:
         was_partial: It has found only a part of the call's effect.
         inner_keys: The keys with which it has called declared tools.
+        unclear_answer: What it has returned, if that may report a failure, and no probe has verified the undo.
     """
 
     pending: _Unfinished = None
     evidence: UndoEvidence = "returned"
     was_partial: bool = Field(default=False, exclude_if=not_)
     inner_keys: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    unclear_answer: Text = Field(default="", exclude_if=not_)
+
+    def status_after(self, check: UndoRecheck | None) -> CompensationStatus:
+        """The status in which it leaves a finished undo. ``check`` is set if it was a recheck."""
+        if self.unclear_answer:
+            return CompensationStatus.UNCLEAR
+        # A recheck that finds nothing must not hide that an earlier undo has removed an effect.
+        was_undone = self.effective or (check is not None and check.was_undone)
+        return CompensationStatus.DONE if was_undone else CompensationStatus.NOOP
 
 
 class ProbeOutput(FrozenModel):
@@ -227,6 +242,22 @@ class ProbeOutput(FrozenModel):
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
     is_unchanged: bool = Field(default=False, exclude_if=not_)
+
+
+def answer_as_detail(answer: str) -> JsonObject:
+    """The detail by which an attempt's failure carries its answer. One without words is an answer too."""
+    return {"answer": _TEXT.validate_python(answer) or "nothing"}
+
+
+def answer_in(details: Iterable[object]) -> str:
+    """The answer in the details of an attempt's failure; empty unless that was a ``DoubtfulAnswer``."""
+    for detail in details:
+        match detail:
+            case {"answer": str(answer)}:
+                return answer
+            case _:
+                pass
+    return ""
 
 
 def locks_name(tool: ToolSpec) -> str:

@@ -226,6 +226,19 @@ class ClassifiedFault(ToolUnavailable):
         self.kind = kind
 
 
+class DoubtfulAnswer(ClassifiedFault):
+    """The call has returned, and nothing shows whether it has worked, or what it has done instead.
+
+    Args:
+        answer: What it has returned, in words. Its step keeps that.
+        why: The rest of a sentence that begins with that answer.
+    """
+
+    def __init__(self, answer: str, why: str, kind: FaultKind = FaultKind.UNRECOGNIZED) -> None:
+        super().__init__(f"it returned {answer!r:.120}, {why}", kind)
+        self.answer = answer
+
+
 class TransactionOpen(ToolUnavailable):
     """An undo or a probe has to wait for the end of one of the application's database transactions."""
 

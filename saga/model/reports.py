@@ -20,6 +20,7 @@ class CompensationStatus(StrEnum):
         PENDING: It is due, or is being retried.
         DONE: The effect was undone.
         NOOP: There was nothing to undo.
+        UNCLEAR: It has answered, and nothing says whether that answer is a success.
         FAILED: It did not succeed, and a person has to decide.
     """
 
@@ -27,6 +28,7 @@ class CompensationStatus(StrEnum):
     PENDING = "pending"
     DONE = "done"
     NOOP = "noop"
+    UNCLEAR = "unclear"
     FAILED = "failed"
 
 
@@ -41,8 +43,8 @@ class SagaState(StrEnum):
             the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
         PARTLY_COMPENSATED: It is undone as far as it can be, and no decision is open. What may remain is the effect of
-            an undeclared tool, an irreversible effect of a revoked saga, an effect that an operator has left, or the
-            earlier calls of a ``KEPT`` run that it has continued.
+            an undeclared tool, an irreversible effect of a revoked saga, an effect that an operator has left, one whose
+            undo has an unclear answer, or the earlier calls of a ``KEPT`` run that it has continued.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
     """
 
@@ -278,6 +280,7 @@ class ResidualStatus(StrEnum):
         SECOND_CHECK: It was undone, but its provider may not have shown the effect yet.
         WATCHING: No effect is known to remain, but an unanswered request may still arrive.
         IN_DOUBT: Nothing can tell whether the call took effect.
+        UNCLEAR: The undo has answered, and neither a probe nor ``undo_success`` can tell whether it has worked.
         CONFLICT: Somebody else has changed what the undo would overwrite or delete.
         FAILED: The undo was refused, or was unavailable for too long.
         IN_EFFECT: The step is irreversible, or an irreversible step made it final.
@@ -289,6 +292,7 @@ class ResidualStatus(StrEnum):
     SECOND_CHECK = "second_check"
     WATCHING = "watching"
     IN_DOUBT = "in_doubt"
+    UNCLEAR = "unclear"
     CONFLICT = "conflict"
     FAILED = "failed"
     IN_EFFECT = "in_effect"
@@ -322,9 +326,9 @@ class Residual(FrozenModel):
         return self.model_copy(update={"message": in_plain_words(self.message)})
 
     def for_customer(self) -> Residual:
-        """The residual without the error of its undo, which follows the first colon, and without others' values."""
-        # No other residual quotes an error or a conflict in its message.
-        if self.conflict is None and self.status not in {ResidualStatus.FAILED, ResidualStatus.RETRYING}:
+        """The residual without an error or an answer, which follows the first colon, and without others' values."""
+        quotes = {ResidualStatus.FAILED, ResidualStatus.RETRYING, ResidualStatus.IN_DOUBT, ResidualStatus.UNCLEAR}
+        if self.conflict is None and self.status not in quotes:
             return self
         return self.model_copy(update={"message": self.message.partition(": ")[0], "conflict": None})
 

@@ -1,6 +1,6 @@
 """The types of the options that a ``ToolSpec`` keeps."""
 
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
@@ -13,6 +13,22 @@ ProbeBy = Literal["values", "locks", "quantity", "key", "reference"]
 """How a probe finds its call; see ``tools/declaration.py``."""
 
 MoneyMove = Literal["hold", "capture", "refund"]
+
+
+class Evidence(Enum):
+    """What shows that a call has worked, once it has returned something in which no failure was recognized.
+
+    Attributes:
+        DECLARATION: Its author's word: ``success=``, ``refusals=`` or ``-> None``.
+        LOOKUP: Its probe, or the ``read`` of a restorable tool.
+        BOTH: Its author has named only its failures, and an exact lookup may show that this call is another.
+        NONE: Nothing does, so the tool is rejected.
+    """
+
+    DECLARATION = auto()
+    LOOKUP = auto()
+    BOTH = auto()
+    NONE = auto()
 
 
 class EffectStatus(StrEnum):

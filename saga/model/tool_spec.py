@@ -1,5 +1,6 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
+import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -22,6 +23,7 @@ from countermand.saga.model.masking import secret_field
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import (
     Approval,
+    Evidence,
     ListedEffect,
     MoneyMove,
     ProbeBy,
@@ -31,6 +33,7 @@ from countermand.saga.model.types import (
     JsonObject,
     ObjectSnapshot,
     Principal,
+    ProbeAnswer,
     ProbeResult,
     StepContext,
     UndoResult,
@@ -45,13 +48,26 @@ class SnapshotReaders:
         before: Reads the object that the call is about to change. Raises ``ToolRefused`` if no undo could restore it.
         after: Reads it again after the call. Returns None if there is no snapshot from before.
         intended: Returns the fields that the call was to set, and reads nothing.
+        outcome: Takes what ``after`` has returned too, and says whether that shows the intended change.
         write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
     """
 
     after: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot | None]]
     before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]]
     intended: Callable[[StepContext, BaseModel], Awaitable[JsonObject]]
+    outcome: Callable[[StepContext, BaseModel, ObjectSnapshot], Awaitable[ProbeAnswer]]
     write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
+
+
+class AnswerListener(Protocol):
+    """The process that holds the object which a call has returned, for its caller and for its undo."""
+
+    def __call__(self, *, is_refusal: bool) -> None:
+        """Hear that a lookup has not confirmed that object as the call's result, or has shown it to be a refusal."""
+
+
+def _nobody_listens(*, is_refusal: bool) -> None:
+    """A call on a worker leaves nothing but its record."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,6 +100,9 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
         check_result: Raises ``ToolError`` if ``success`` or ``refusals`` says that a recorded result is a failure.
+        answer_in: Turns a recorded result into the words of the tool.
+        evidence: What shows that a call has worked.
+        overrule_answer: Is told if the lookup and the answer of a call disagree.
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
         result_ids: The same for the paths in the result.
@@ -95,7 +114,6 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         template_defaults: The defaults that a plain JSON schema gives to the arguments in ``locks`` and ``once_per``.
             Unlike those of a pydantic model, they are not among a call's recorded arguments.
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
-        returns_unjudged_text: Whether it may return a text, and nothing says which texts mean a success.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
         site: Where it was declared.
@@ -113,6 +131,9 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     probe: Callable[[StepContext, ArgsT], Awaitable[ProbeResult[ResultT]]] | None = field(default=None, repr=False)
     restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
     check_result: Callable[[StepContext, ArgsT, ResultT], None] | None = field(default=None, repr=False, compare=False)
+    answer_in: Callable[[JsonObject], str] = field(default=json.dumps, repr=False, compare=False)
+    evidence: Evidence = field(default=Evidence.DECLARATION, repr=False)
+    overrule_answer: AnswerListener = field(default=_nobody_listens, repr=False, compare=False)
     preview: Callable[[StepContext, ArgsT], Awaitable[UndoPreview]] | None = field(default=None, repr=False)
     tracking: SnapshotReaders | None = field(default=None, repr=False)
     is_restorable: bool = False
@@ -155,7 +176,6 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     paid_by: str | None = None
     owns: Callable[[StepContext, ArgsT], Awaitable[bool]] | None = field(default=None, repr=False)
     needs_worker: bool = field(default=True, repr=False)
-    returns_unjudged_text: bool = field(default=False, repr=False)
     dynamic: bool = False
     site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
 
@@ -187,6 +207,16 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     def probes_by_values(self) -> bool:
         """Whether the probe would also find the effect of another call."""
         return self.probe_by in {"values", "locks", "quantity"}
+
+    @property
+    def has_exact_lookup(self) -> bool:
+        """Whether the probe, or the ``read`` that stands for it, finds the effect of this very call."""
+        return self.probe is not None and not self.probes_by_values
+
+    @property
+    def looks_up_refusals(self) -> bool:
+        """Whether a lookup that finds nothing after an answer settles that the call was refused."""
+        return self.has_exact_lookup and self.lands_at_once
 
     @property
     def is_unvouched_read(self) -> bool:
@@ -290,11 +320,12 @@ class DeclaredTool[ArgsT: BaseModel = Any, ResultT: BaseModel = Any](Protocol):
 
 def check_results_are_judged(tools: Iterable[DeclaredTool]) -> None:
     """Raise ``ToolDeclarationError``, with all their names, for tools whose failure could pass for a success."""
-    names = sorted({tool.declaration.name for tool in tools if tool.declaration.returns_unjudged_text})
+    names = sorted({tool.declaration.name for tool in tools if tool.declaration.evidence is Evidence.NONE})
     if names:
         raise ToolDeclarationError(
-            f"{', '.join(map(repr, names))} may return text, which could also report a failure. Say what a success "
-            "looks like, as in success=lambda call: call.result.startswith('Booked'). If a tool raises all its "
-            "failures, list the errors that mean 'no effect' instead, as in refusals=[SoldOut, ToolRefused]. If it "
-            "returns no text, annotate its return type"
+            f"nothing shows whether a call of {', '.join(map(repr, names))} has worked, since any result may report a "
+            "failure. Say what a success looks like, as in success=lambda call: call.result['status'] == 'paid', or "
+            "declare a probe= that looks the call up. If a tool is your own code and raises all its failures, list "
+            "the errors that mean 'no effect' instead, as in refusals=[SoldOut], or refusals=() if there are none; "
+            "for an MCP tool, that is not enough. If it returns nothing, annotate it with -> None"
         )

@@ -207,6 +207,8 @@ class StepContext(StoredModel):
         overwrite: In an undo, the fingerprint of the conflict that an operator has decided to overwrite.
         may_be_redone: In an undo, whether an equal effect may be the user's own: they have learned that the call
             failed, and may have made up for it. For internal use.
+        has_answered: In a probe or an undo, whether the call has returned something that nothing has confirmed. It may
+            then have had an effect with other values. For internal use.
     """
 
     saga_id: str
@@ -240,6 +242,7 @@ class StepContext(StoredModel):
     traceparent: str = Field(default="", exclude_if=lambda traceparent: not traceparent)
     overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
     may_be_redone: bool = Field(default=False, exclude_if=lambda may_be_redone: not may_be_redone)
+    has_answered: bool = Field(default=False, exclude_if=lambda has_answered: not has_answered)
 
     @property
     def step_key(self) -> str:

@@ -39,11 +39,13 @@ class OuterAttempt:
         call: The context of the attempt.
         scope: The block or graph run in which its code runs; None on a worker.
         has_ended: Whether its code has returned. Work that it has left in the background is no part of it.
+        judged_results: The results of its inner calls that their own declarations have found to be successes.
     """
 
     call: StepContext
     scope: object = field(default=None, init=False)
     has_ended: bool = field(default=False, init=False)
+    judged_results: list[object] = field(default_factory=list[object], init=False)
     _made: Counter[str] = field(default_factory=Counter[str], init=False)
     _keys: set[str] | None = field(default_factory=inner_keys.get, init=False)
 
@@ -154,6 +156,12 @@ def recording_inner_error() -> Generator[None]:
         if outer := outer_call():
             outer.inner_errors.extend(causes(error, already_handled))
         raise
+
+
+def is_judged_result(value: object) -> bool:
+    """Whether this very value is the successful result of a declared tool that the running undo has called."""
+    outer = outer_attempt.get()
+    return outer is not None and any(value is result for result in outer.judged_results)
 
 
 def is_of_inner_call(error: BaseException) -> bool:

@@ -7,6 +7,7 @@ from urllib.parse import quote
 from temporalio import workflow
 
 from countermand.saga.execution.step import SagaStep
+from countermand.saga.execution.step_residuals import residual_of
 from countermand.saga.model.reports import ResidualStatus, SagaReport
 from countermand.saga.model.workflow_helpers import signal_workflow
 from countermand.saga.notifications import Notification, notify, this_hour
@@ -34,7 +35,7 @@ async def alert_needs_attention(saga_id: str, steps: Sequence[SagaStep]) -> None
     """Notify operators that these steps need a decision."""
     problems: list[str] = []
     for step in steps:
-        why = _WHY.get(step.residual().status, "is in effect")
+        why = _WHY.get(residual_of(step).status, "is in effect")
         problems.append(f"step {step.no} ({step.tool.name}) {why}")
     notification = Notification(
         kind="needs_attention",

@@ -46,7 +46,7 @@ from countermand.saga.ledger.saga import RecordedSaga
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import DELIVER_COMPLETION, RETRY_ACTIVITY, RetryActivityInput
-from countermand.saga.model.errors import CountermandError, ReturnedRefusal, ToolError, ToolUnavailable
+from countermand.saga.model.errors import CountermandError, PartlyDone, ReturnedRefusal, ToolError, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
 from countermand.saga.model.ids import COMPLETION, SagaName, saga_id_of
@@ -249,7 +249,7 @@ def _validated(tool: ToolSpec, step: RecordedStep, result: JsonObject | None) ->
         if tool.check_result is not None:
             tool.check_result(step.call, recorded_args(tool, step.args), value)
         return result_payload(tool, value)
-    except (ReturnedRefusal, ToolUnavailable) as failure:
+    except (PartlyDone, ReturnedRefusal, ToolUnavailable) as failure:
         raise InvalidCompletion(
             f"this result is not a success of {tool.name}: correct it, or report the call as failed"
         ) from failure

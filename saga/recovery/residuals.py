@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo_order import residuals_of, rollback_state, waiting_undos
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.reports import LASTING, CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import CallOutcome, EffectKind
 
@@ -39,8 +40,8 @@ class Residuals:
 
     @property
     def unresolved(self) -> list[SagaStep]:
-        """The held steps that no operator has decided to leave."""
-        return [step for step in self.held if not step.undo.is_left]
+        """The held steps that are not left as they are."""
+        return [step for step in self.held if not step.is_left]
 
     @property
     def needing_operator(self) -> list[SagaStep]:
@@ -66,7 +67,7 @@ class Residuals:
         """The saga's state, as its steps and the operators' decisions make it now."""
         state = self.unless_awaiting(rollback_state(self.steps, revoked=self.is_revoked))
         if self.held and not self.unresolved:
-            # Operators have left all that remains. That takes nothing from a saga whose effects stay anyway.
+            # All that remains is left as it is. That takes nothing from a saga whose effects stay anyway.
             return self.final_state if self.final_state in LASTING else SagaState.PARTLY_COMPENSATED
         # A saga that keeps its calls leaves effects anyway, so an accepted conflict does not change its state.
         is_kept = state is SagaState.PARTLY_COMPENSATED and self.final_state is SagaState.KEPT
@@ -183,7 +184,7 @@ class Residuals:
         for reservation in self.unresolved:
             if reservation.covers(step):
                 # The money is spent, so there is nothing to release.
-                reservation.undo.succeed(effective=False, evidence="returned")
+                reservation.undo.finish(UndoOutput(effective=False))
         return [other for other in waiting_undos(self.steps) if other.no < step.no or step.undo.holds_saga]
 
     def withdraw_objections(self, *, overrules: bool) -> list[SagaStep]:

@@ -31,7 +31,7 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDITED_AS, RECOVERS, SETTLE_TYPE, SagaName, saga_id_of
-from countermand.saga.model.reports import LASTING, UNFINISHED, RollbackCause, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, CompensationStatus, RollbackCause, SagaReport, SagaState
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.settle import FIRST_ROUND, HAND_BACK, UNSIGNED, SettleSaga
 
@@ -306,6 +306,8 @@ def _resolution_of(step: RecordedStep, state: SagaState | None) -> tuple[str, se
         return "done by hand", {ResidualAction.DONE_BY_HAND}
     if not step.in_effect:
         return "undone", {ResidualAction.RETRY, ResidualAction.OVERWRITE}
+    if step.compensation is CompensationStatus.UNCLEAR:
+        return "its undo has run, and its answer is unclear", {ResidualAction.RETRY, ResidualAction.OVERWRITE}
     if step.is_conflict_accepted:
         return "kept: the other change stands", {ResidualAction.KEEP}
     if step.is_given_up:

@@ -85,6 +85,10 @@ class CapturedCallContext:
         """
         self._held = None if holds_iterator(result) else _CapturedResult(result, as_json(result))
 
+    def drop_result(self) -> None:
+        """Let the undo get the call's record instead, since the object may not describe the effect."""
+        self._held = None
+
     def held(self) -> list[object]:
         """Return ``[result]`` if the undo should get the object that the call returned, and ``[]`` for the record.
 
@@ -177,6 +181,7 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
             tracking,
             before=_in_call_context(_keeping_refusal(tracking.before)),
             after=_in_call_context(tracking.after),
+            outcome=_in_call_context(tracking.outcome),
             write_stale=_optional_in_call_context(tracking.write_stale),
         )
     undoing = partial(UncommittedWrites.undoing, is_by_values=not (tool.undo_names_effect or tool.is_restorable))

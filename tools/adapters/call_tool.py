@@ -1,18 +1,14 @@
 """``call_tool``: calls another LangChain tool, such as an MCP server's, from an undo, a probe or a read."""
 
-import json
-from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 from langchain_core.tools import BaseTool, ToolException
-from pydantic import JsonValue
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.types import UndoResult
 from countermand.tools.adapters.internals import parse
+from countermand.tools.adapters.mcp_results import data_in, is_mcp_tool
 from countermand.tools.adapters.saga_tool import SagaTool, content_of, error_in, run_detached
-from countermand.tools.results import failure_in
 
 
 async def call_tool(tool: BaseTool, /, **arguments: object) -> Any:  # noqa: ANN401 - what the tool returns
@@ -25,7 +21,8 @@ async def call_tool(tool: BaseTool, /, **arguments: object) -> Any:  # noqa: ANN
         arguments: Its arguments.
 
     Returns:
-        Its content, parsed if that is JSON; None if it has none.
+        An MCP tool's ``structuredContent``, if it has one. Otherwise its content, parsed if that is JSON, and as a
+        list if it has several blocks; None if it has none.
 
     Raises:
         ToolException: The tool has reported an error.
@@ -34,7 +31,11 @@ async def call_tool(tool: BaseTool, /, **arguments: object) -> Any:  # noqa: ANN
     Example::
 
         def declare(book, release):
-            return compensable(undo=lambda call: call_tool(release, seat=call.args["seat"]))(book)
+            return compensable(
+                success=lambda call: call.result["booked"],
+                undo=lambda call: call_tool(release, seat=call.args["seat"]),
+                undo_success=lambda call: call.undo_result["released"],
+            )(book)
     """
     if isinstance(tool, SagaTool):
         raise ToolDeclarationError(f"tool {tool.name!r} is declared: call it directly, without call_tool")
@@ -46,27 +47,7 @@ async def call_tool(tool: BaseTool, /, **arguments: object) -> Any:  # noqa: ANN
     result = await run_detached(tool, parsed)
     if (message := error_in(result)) is not None:
         raise ToolException(message)
-    # The tools of an MCP adapter have this format.
-    content = _undo_outcome_in(result) if tool.response_format == "content_and_artifact" else result
-    if isinstance(content, str):
-        with suppress(ValueError):
-            return json.loads(content)
-    return None if content == [] else content
-
-
-def _undo_outcome_in(result: object) -> object:
-    """Extract an undo's outcome from its content and artifact, where MCP adapters put the structured result."""
-    artifact = cast("tuple[object, JsonValue]", result)[-1] if type(result) is tuple else None
-    structured = artifact.get("structured_content") if isinstance(artifact, dict) else None
-    if failure_in(structured, {}):
-        # The caller recognizes the failure in the same way, and the content may not show it.
-        return structured
-
-    # Either response says that there was nothing to undo. With more fields, it may be an object that a read returns.
-    match structured:
-        case {"result": False, **others} if not others:
-            return False
-        case {"effective": False, **others} if not others:
-            return UndoResult(effective=False)
-        case _:
-            return content_of(cast("object", result))
+    if is_mcp_tool(tool):
+        return data_in(result)
+    content = content_of(result) if tool.response_format == "content_and_artifact" else result
+    return data_in((content, None)) if isinstance(content, str) else content

@@ -12,7 +12,7 @@ import asyncio
 import inspect
 import json
 import sys
-from collections.abc import Awaitable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -30,6 +30,7 @@ from pydantic import Field, GetPydanticSchema
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.tool_options import Evidence
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject, StepContext
@@ -357,7 +358,7 @@ class SagaTool(WrappingTool):
             self._block_for_rate_slot()
             if outer:
                 with self._inner_call(outer, invocation) as call:
-                    return self._checked(call.with_result(invocation.run(call.step)))
+                    return self._checked(outer, call.with_result(invocation.run(call.step)))
             return invocation.run(None)
 
     @override
@@ -376,7 +377,7 @@ class SagaTool(WrappingTool):
             await self.wait_for_rate_slot()
             if outer:
                 with self._inner_call(outer, invocation) as call:
-                    return self._checked(call.with_result(await invocation.arun(call.step)))
+                    return self._checked(outer, call.with_result(await invocation.arun(call.step)))
             return await invocation.arun(None)
 
     async def wait_for_rate_slot(self) -> None:
@@ -394,9 +395,13 @@ class SagaTool(WrappingTool):
         else:
             raise ToolRefused(f"{self.name} has a rate limit, which must not block an event loop: call it with ainvoke")
 
-    def _checked(self, call: Call) -> object:
-        """Return the result of an inner call. Raises ``ToolError`` unless it is a success."""
+    def _checked(self, outer: OuterAttempt, call: Call) -> object:
+        """Return the result of an inner call. Raises ``ToolError`` if that is a failure."""
         check_result(call, self.definition.classifier)
+        tool = self.declaration
+        # No lookup follows a call within an undo.
+        if tool.effect is not EffectKind.READ and tool.evidence in {Evidence.DECLARATION, Evidence.BOTH}:
+            outer.judged_results.append(call.result)
         return call.result
 
     def _join_outer(self, invocation: ToolInvocation) -> OuterAttempt | None:
@@ -490,7 +495,7 @@ def error_in(result: object) -> str | None:
 
 
 def content_of(result: object) -> object:
-    """The part of a result that a model reads: without its artifact, its message or its text block around it."""
+    """The part of a result that a model reads: without its artifact, its message or its text blocks around it."""
     if message := message_in(result):
         return message.text
 
@@ -499,14 +504,19 @@ def content_of(result: object) -> object:
         # The tuple is the content and the artifact.
         content = cast("tuple[object, ...]", result)[0]
 
-    if type(content) is list:
-        # Of a list of content blocks, as from an MCP server, the first block counts if it is text.
-        match cast("list[object]", content)[:1]:
-            case [{"type": "text", "text": str(text)}]:
-                return text
+    if type(content) is list and (texts := [*_texts_in(cast("list[object]", content))]):
+        return "\n".join(texts)
+    return cast("object", content)
+
+
+def _texts_in(blocks: Iterable[object]) -> Iterator[str]:
+    """Yield the texts in a list of content blocks, as from an MCP server."""
+    for block in blocks:
+        match block:
+            case {"type": "text", "text": str(text)}:
+                yield text
             case _:
                 pass
-    return cast("object", content)
 
 
 def text_of(result: object) -> str:

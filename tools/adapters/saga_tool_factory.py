@@ -14,18 +14,16 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from types import UnionType
-from typing import Annotated, Any, TypeAliasType, Union, cast, get_args, get_origin
+from types import NoneType
+from typing import Annotated, Any, cast
 
-from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
-from langgraph.types import Command
-from pydantic import BaseModel, ConfigDict, create_model
+from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
 from countermand.saga.model.declaration_site import DeclarationSite
-from countermand.saga.model.errors import ClassifiedFault, FaultKind, ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import DoubtfulAnswer, ToolDeclarationError, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.pending import Pending
@@ -36,6 +34,7 @@ from countermand.tools import name_index
 from countermand.tools.adapters.call_context import on_application_loop, with_call_context
 from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
 from countermand.tools.adapters.json_schema import args_model
+from countermand.tools.adapters.mcp_results import McpResultSerializer, is_mcp_tool
 from countermand.tools.adapters.result_serialization import results_for
 from countermand.tools.adapters.saga_tool import (
     DECLARED,
@@ -51,8 +50,8 @@ from countermand.tools.callbacks import Function, call_function
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration, complete
 from countermand.tools.options import AllOptions, check_options
-from countermand.tools.results import ResultSerializer, result_type
-from countermand.tools.type_hints import hints_in, hints_of, signature_of, value_of
+from countermand.tools.results import ResultSerializer, result_type, returns_only
+from countermand.tools.type_hints import hints_in, hints_of, signature_of
 
 
 def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
@@ -97,10 +96,18 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
     tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
     declared = _with_keys(declared, tool, parameters)
     returns = hints.get("return", Any)
-    results = results_for(result_type(returns))
-    # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
-    forwards = isinstance(tool.args_schema, dict)
-    classifier = OutcomeClassifier(declared.effect, declared.options, results, content_of, forwards=forwards)
+    is_mcp = is_mcp_tool(tool)
+    results = McpResultSerializer(Any) if is_mcp else results_for(result_type(returns))
+    classifier = OutcomeClassifier(
+        declared.effect,
+        declared.options,
+        results,
+        content_of,
+        # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere.
+        forwards=isinstance(tool.args_schema, dict),
+        is_mcp=is_mcp,
+        returns_nothing=returns_only(returns, NoneType),
+    )
     spec = ToolSpec(
         name=tool.name,
         description=tool.description,
@@ -109,7 +116,6 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
         result=results.model,
         forward=_forward(tool, parameters, classifier),
         needs_worker=declared.needs_worker,
-        returns_unjudged_text=not classifier.can_judge_text and (forwards or _may_be_text(result_type(returns))),
     )
     may_be_pending = Pending in hints_in(returns)
     if may_be_pending and declared.options.get("probe") and declared.options.get("probe_by", "values") == "values":
@@ -118,21 +124,6 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
             "finished: let it look for call.key or call.reference, and declare probe_by='key' or 'reference'"
         )
     return tool, SagaToolDefinition(spec, code, classifier, declared, parameters, may_be_pending=may_be_pending)
-
-
-def _may_be_text(annotation: object) -> bool:
-    """Whether a return annotation allows a text, also as the content of a message or of a pair with an artifact."""
-    if isinstance(annotation, TypeAliasType):
-        return _may_be_text(result_type(value_of(annotation)))
-    kind = get_origin(annotation) or annotation
-    members = get_args(annotation)
-    if kind in {Union, UnionType}:
-        return any(map(_may_be_text, members))
-    if kind is tuple and members:
-        return _may_be_text(members[0])
-    if kind in {Any, object, tuple} or not isinstance(kind, type):
-        return True
-    return issubclass(kind, str | ToolMessage | Command)
 
 
 def _check_is_not_method(tool: BaseTool) -> None:
@@ -343,10 +334,14 @@ def _parse_unchanged(tool: BaseTool, given: Mapping[str, object]) -> dict[str, A
 def record_result(call: Call, classifier: OutcomeClassifier) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
     check_result(call, classifier)
-    if isinstance(content := content_of(call.result), str) and not classifier.can_judge_text:
-        problem = f"it returned the text {content!r:.120} despite its annotation: declare success= or refusals="
-        raise ClassifiedFault(problem, FaultKind.UNRECOGNIZED)
-    recorded = classifier.results.record(call.result)
+    relies_on_annotation = classifier.returns_nothing and not (classifier.options.keys() & {"success", "refusals"})
+    if relies_on_annotation and call.result is not None and classifier.effect is not EffectKind.READ:
+        raise DoubtfulAnswer(classifier.answer_in(call.result), "despite its annotation: declare success= or refusals=")
+    try:
+        recorded = classifier.results.record(call.result)
+    except ValidationError as error:
+        misfit = f"which does not fit its annotation: {as_one_line(error)}"
+        raise DoubtfulAnswer(classifier.answer_in(call.result), misfit) from error
     # ``AnyResultSerializer.record`` sets this field to None for a value that no other process could restore.
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
     if "undo" in classifier.options and is_unrecordable:

@@ -27,6 +27,7 @@ from countermand.saga.model.changed_values import ChangedValue, UndoPreview, sho
 from countermand.saga.model.conflicts import Conflict, FieldDifference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, UndoConflict
 from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.tool_options import Evidence
 from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
 from countermand.saga.model.types import JsonObject, ObjectSnapshot, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from countermand.tools.call import Call, call_of
@@ -52,6 +53,7 @@ from countermand.tools.restorable.objects import (
     is_same,
     pick,
     value_digests,
+    value_of,
 )
 
 _NULL_OR_ABSENT = "write must clear a field for None; if null and absent mean the same, let read drop null fields"
@@ -83,6 +85,7 @@ def with_restore(
             before=restorer.before,
             after=restorer.after,
             intended=restorer.intended,
+            outcome=restorer.outcome,
             write_stale=restorer.write_stale if options.get("version") else None,
         ),
     )
@@ -97,6 +100,7 @@ class _UpdateRestorer:
         delete = options.get("delete")
         result = options.get("result")
         self._results = classifier.results
+        self._is_declared = classifier.evidence is Evidence.BOTH
         self._reader = reader
         self._write = classifier.callback("write", write)
         self._delete = delete and classifier.callback("delete", delete)
@@ -152,6 +156,25 @@ class _UpdateRestorer:
 
         # Not the intended values: a provider may normalize them, as Kubernetes stores "0.5" as "500m".
         return ObjectSnapshot(before=pick(before, changed), after=pick(after, changed), has_after=True)
+
+    async def outcome(self, step: StepContext, args: BaseModel, snapshot: ObjectSnapshot) -> ProbeAnswer:
+        """Tell whether a call that has answered has worked, by the ``snapshot`` that ``after`` has returned."""
+        before = step.snapshot and step.snapshot.before
+        intended = await self.intended(step, args)
+        if snapshot.showed_no_change:
+            if before is None and await self._deletes(call_of(args, step)):
+                return ProbeAnswer.LANDED
+            # ``read`` may be blind to what the call has set. That is too weak to contradict the tool's author.
+            may_be_blind = self._is_declared and bool(_unseen_fields(intended, before))
+            return ProbeAnswer.UNKNOWN if may_be_blind else ProbeAnswer.NOT_LANDED
+
+        current = None if snapshot.after is None else {**(before or {}), **snapshot.after}
+        cleared = {name for name, value in intended.items() if value is None and value_of(current, name) == ABSENT}
+        if current is not None and intended and cleared.issuperset(differing_fields(pick(current, intended), intended)):
+            return ProbeAnswer.LANDED
+        # A provider may store a value in another form, so the author's word still counts if only some values differ.
+        answer = await self._compare_with_intent(step, args, before, current)
+        return ProbeAnswer.UNKNOWN if answer is ProbeAnswer.INCOMPLETE and self._is_declared else answer
 
     async def probe(self, step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
         """Tell by the object's current value whether a call has landed.

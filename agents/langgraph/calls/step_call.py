@@ -453,6 +453,7 @@ class StepCall:
             caller,
             partial(self._code.job, invocation, args),
             checks=self._limit_checks(caller),
+            overrule_answer=self._code.overrule_answer,
         )
         is_sync = not inspect.iscoroutinefunction(code_of(invocation.tool.wrapped))
         origin = transaction.caller_threads.add(caller, runs_code=is_sync)

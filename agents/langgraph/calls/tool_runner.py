@@ -23,6 +23,7 @@ from countermand.saga.model.errors import (
     ClassifiedFault,
     FaultKind,
     NotCalled,
+    PartlyDone,
     ToolDeclarationError,
     ToolError,
     ToolRefused,
@@ -71,6 +72,7 @@ class ToolRunner:
         self._tool = invocation.tool.declaration
         self._definition = invocation.tool.definition
         self._first_arguments: JsonObject = {}
+        self._answer: object = None
 
     def job(self, invocation: ToolInvocation, recorded: JsonObject, step: StepContext) -> CallerJob[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
@@ -99,6 +101,13 @@ class ToolRunner:
         may_outlive_timeout = self._tool.declared_timeout is not None or step.attempt > 1
         is_concurrent = self._tool.effect is EffectKind.READ and may_outlive_timeout
         return CallerJob(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
+
+    def overrule_answer(self, *, is_refusal: bool) -> None:
+        """Hear that a lookup disagrees with what the code has returned. The caller still gets the tool's own words."""
+        self.context.drop_result()
+        if is_refusal:
+            # None has no words, so the caller gets those of the saga.
+            self.last = ToolAttemptResult(refused=[] if self._answer is None else [self._answer])
 
     def _with_unchanged_arguments(self, invocation: ToolInvocation, recorded: JsonObject) -> ToolInvocation:
         """Replace each argument that an earlier attempt has changed by its recorded value.
@@ -137,7 +146,7 @@ class ToolRunner:
         declared = self._definition.declared
         if attempt.returned:
             # The code itself has raised nothing, and the error comes from ``_record``. The code has returned
-            # ``Pending``, a refusal, or a result that does not fit its annotation.
+            # ``Pending``, or a result that is no success.
             attempt.returned = []
             return (
                 error if isinstance(error, ToolError) else ClassifiedFault(as_one_line(error), FaultKind.UNRECOGNIZED)
@@ -167,9 +176,10 @@ class ToolRunner:
             result.close()
             raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
         attempt.returned = [result]
+        self._answer = result
         try:
             recorded = record_result(call.with_result(result), self._definition.classifier)
-        except ToolRefused:
+        except ToolRefused, PartlyDone:
             # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
             # ``{"ok": False}``, is what the caller expects from the tool.
             attempt.refused = [] if isinstance(result, Failed) else [result]

@@ -42,7 +42,7 @@ from countermand.saga.model.activity_inputs import (
 from countermand.saga.model.errors import NotCalled, NotStarted, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
-from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.tool_spec import AnswerListener, ToolSpec
 from countermand.saga.model.toolset import Toolset, runs_on_worker
 from countermand.saga.model.types import StepContext
 from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, report_late, threads_of_attempt
@@ -68,6 +68,7 @@ class AttemptDispatcher:
 
     Args:
         checks: Run once the saga has admitted the call, before the tool's code. They may raise ``ToolRefused``.
+        overrule_answer: As in ``ToolSpec``.
 
     Attributes:
         context: The caller's context, which the call's undo gets too.
@@ -85,6 +86,7 @@ class AttemptDispatcher:
         attempt: Callable[[StepContext], CallerJob[BaseModel]],
         *,
         checks: Sequence[Callable[[], Awaitable[None]]],
+        overrule_answer: AnswerListener,
     ) -> None:
         self._checks = checks
         self._activities = activities
@@ -92,7 +94,9 @@ class AttemptDispatcher:
         self._caller = caller
         self._attempt = attempt
         self.detached = runs_on_worker(definition.tool) or definition.tool.outbox
-        self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
+        self.tool = definition.tool
+        if not self.detached:
+            self.tool = replace(self.tool, forward=self._forward, overrule_answer=overrule_answer)
         self._attempts: list[CallerJob[BaseModel]] = []
         self._closed = False
         self._sent = time.monotonic()

@@ -58,7 +58,6 @@ from countermand.saga.model.types import (
     ANONYMOUS,
     JSON_OBJECT,
     CallOutcome,
-    JsonObject,
     ProbeAnswer,
     SagaOptions,
 )
@@ -394,7 +393,7 @@ def _show_residual(detail: SagaDetail, residual: Residual, offers: list[Offer]) 
     for step in detail.steps:
         if step.call.step_key == residual.key:
             lines.append(f"arguments: {in_words(shown_fields(step.args))}")
-            lines.append(f"result: {_result_in_full(step.result)}")
+            lines.append(f"result: {_result_in_full(step)}")
             lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
     for offer in offers:
         option = f"--{offer.choice.replace('_', '-')}{' --reason TEXT' if offer.needs_reason else ''}"
@@ -404,10 +403,10 @@ def _show_residual(detail: SagaDetail, residual: Residual, offers: list[Offer]) 
         console.print(f"  {one_line(line)}", soft_wrap=True)
 
 
-def _result_in_full(result: JsonObject | None) -> str:
-    if result is None:
-        return "none"
-    fields = shown_fields(result)
+def _result_in_full(step: RecordedStep) -> str:
+    if step.result is None:
+        return repr(step.answer) if step.answer else "none"
+    fields = shown_fields(step.result)
     # A result that is not an object, such as a text, is recorded under this name.
     if fields.keys() == {"result"}:
         return repr(fields["result"])

@@ -31,11 +31,12 @@ CONTAINS = (
     "Card numbers, keys of known formats, and secrets under their usual names are masked. Personal data is not."
 )
 
-Undo = Literal["none", "done", "nothing to undo", "failed"]
+Undo = Literal["none", "done", "nothing to undo", "unclear", "failed"]
 _UNDOS: dict[CompensationStatus, Undo] = {
     CompensationStatus.NONE: "none",
     CompensationStatus.DONE: "done",
     CompensationStatus.NOOP: "nothing to undo",
+    CompensationStatus.UNCLEAR: "unclear",
 }
 
 

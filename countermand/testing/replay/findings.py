@@ -23,6 +23,8 @@ from countermand.tools.adapters.saga_tool import check_result
 
 _REPAIR_UNDO = "Repair its undo= or write=. If it rightly makes a row anew, leave that row's id out of the state."
 
+_JUDGE_UNDO = "Declare undo_success= or probe=. Or let the undo raise if it fails, and return None."
+
 _STOP_EARLIER = (
     "An undoable= has said no, so no undo was tested. If that is right, check a conversation that ends earlier."
 )
@@ -108,7 +110,7 @@ def _advice_for_residual(write: ObservedWrite, residual: Residual, injector: Fau
         pivots = ", ".join(other.tool.name for other in injector.writes if other.is_irreversible)
         return f"Nothing is rolled back after {pivots}: call it last, or declare outbox=True."
     if residual.status is not ResidualStatus.IN_DOUBT:
-        return _advice_for_undo(write, injector)
+        return _JUDGE_UNDO if residual.status is ResidualStatus.UNCLEAR else _advice_for_undo(write, injector)
     if write is not injector.target:
         return "If its error comes only before its write, list it in refusals=. Otherwise declare probe=."
     if write.is_irreversible:
@@ -172,6 +174,9 @@ def findings_of_no_effect(
             )
         return
 
+    if write.tool.looks_up_refusals and not write.was_accepted:
+        return
+
     result = for_recording(attempt.result)
     problem = f"{write.description} has returned {result!r:.200} without an effect, which counts as"
     match_it = "refusals=, with a function that matches this reason and no other error."
@@ -183,7 +188,10 @@ def findings_of_no_effect(
         yield Finding(problem=f"{problem} unknown", advice=f"Declare {match_it}")
         return
     name = write.tool.name
-    if not GeneratedValueMap(writes=[name]).matches(_without_arguments(success), _without_arguments(attempt), name):
+    if not write.was_accepted:
+        # Its lookup has not confirmed the answer.
+        yield Finding(problem=f"{problem} unknown", advice=f"Declare {match_it}")
+    elif not GeneratedValueMap(writes=[name]).matches(_without_arguments(success), _without_arguments(attempt), name):
         yield Finding(problem=f"{problem} a success", advice=f"Declare success=; and {match_it}")
 
 

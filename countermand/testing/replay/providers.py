@@ -11,6 +11,7 @@ declared over pydantic models and for a call in the outbox, so those calls are s
 from dataclasses import replace
 from typing import cast, override
 
+from pydantic import BaseModel
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 
@@ -28,13 +29,19 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.conflicts import NOT_UNDOABLE
-from countermand.saga.model.types import CallOutcome, ObjectSnapshot, ProbeAnswer
+from countermand.saga.model.tool_options import Evidence
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, ObjectSnapshot, ProbeAnswer, ProbeResult, StepContext
 from countermand.testing.harness import ToolInterceptor, failure, input_of
 from countermand.testing.recorded_responses import CallNotRecorded
 from countermand.testing.replay.bundle import LOOKUP_INPUTS, BundledLookup
 from countermand.testing.replay.player import ToolResultPlayer
 
 _AS_RECORDED = "as in the recorded run"
+
+
+async def _finds_nothing(_call: StepContext, _args: BaseModel) -> ProbeResult[BaseModel]:
+    return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 class RecordedProviders(ToolInterceptor):
@@ -98,8 +105,7 @@ class RecordedProviders(ToolInterceptor):
         if dispatcher and not dispatcher.detached:
             # The tool's code runs in the graph, where the player stubs it.
             if not is_real:
-                # With these two, the activity would read from the real provider.
-                dispatcher.tool = replace(dispatcher.tool, tracking=None, probe=None)
+                dispatcher.tool = self._without_lookups(dispatcher.tool, step)
             return await super().around(given, inner)
 
         if not is_real:
@@ -110,6 +116,13 @@ class RecordedProviders(ToolInterceptor):
             # Later calls may pass on an id of this result, with no model in between.
             self._player.replacements.learn(recorded.result, for_recording(output.result), tool)
         return output
+
+    def _without_lookups(self, tool: ToolSpec, step: StepInput) -> ToolSpec:
+        """Keep a call's activity from reading at the real provider. The recorded outcome says what it has found."""
+        recorded = self._player.find_step(tool.name, step.args, step.call.step_no)
+        if recorded is None or recorded.outcome is CallOutcome.DONE:
+            return replace(tool, tracking=None, probe=None, evidence=Evidence.DECLARATION)
+        return replace(tool, tracking=None, probe=tool.probe and _finds_nothing)
 
     def _recorded_call(self, tool: str, step: StepInput) -> StepOutput:
         recorded = self._player.step_of(tool, step.args, step.call.step_no)
@@ -140,6 +153,8 @@ class RecordedProviders(ToolInterceptor):
         is_unknown = has_no_result and recorded.undo == "none" and recorded.outcome is not CallOutcome.DONE
         if recorded.undo == "failed" or is_unknown:
             raise failure(f"{_AS_RECORDED}: {recorded.message}")
+        if recorded.undo == "unclear":
+            return UndoOutput(effective=True, unclear_answer=_AS_RECORDED)
         return UndoOutput(effective=recorded.undo != "nothing to undo")
 
     def _recorded_probe(self, tool: str, step: StepInput) -> ProbeOutput:

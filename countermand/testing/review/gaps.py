@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from fnmatch import fnmatchcase
+from types import NoneType
 from typing import Any, Literal, cast
 
 from langchain_core.runnables import ensure_config
@@ -13,8 +14,10 @@ from langgraph.types import interrupt
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.application.client import Countermand
-from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.errors import DoubtfulAnswer, FaultKind, PartlyDone, ToolRefused
+from countermand.saga.model.tool_options import Evidence
 from countermand.saga.model.toolset import runs_on_worker
+from countermand.saga.model.types import UndoResult
 from countermand.testing.review import lines
 from countermand.testing.review.inventory import Inventory, ReviewedTool
 from countermand.testing.review.outcomes import UNKNOWN, Returned
@@ -24,6 +27,9 @@ from countermand.testing.review.user_code import UserCode
 from countermand.tools.adapters.internals import injected_names
 from countermand.tools.adapters.saga_tool import SagaTool
 from countermand.tools.call import Call
+from countermand.tools.callbacks import Function
+from countermand.tools.results import returns_only
+from countermand.tools.type_hints import hints_of
 
 _PRINCIPAL = 'principal=lambda runtime: Principal(user=get_config()["configurable"]["user_id"]),'
 _PRINCIPAL_IMPORTS = "import Principal from countermand, and get_config from langgraph.config; use your own key"
@@ -173,6 +179,8 @@ class _ToolReview:
         verdicts = [self._verdict(each) for each in outcomes.failures if not each.may_follow_write]
         if Question.REFUSALS in open_questions or "unknown" in verdicts:
             return "in doubt"
+        if self._spec.looks_up_refusals:
+            return "recognized"
         has_seen_refusal = "refused" in verdicts or outcomes.errors
         return "recognized" if has_seen_refusal and not outcomes.has_unseen_result else "not seen"
 
@@ -205,8 +213,8 @@ class _ToolReview:
         tool = self._tool
         failures = tool.outcomes.failures
         passing = [each for each in failures if self._verdict(each) == "success"]
-        # With ``success=``, its author has said which results count.
-        if not self._options.get("success"):
+        # With ``success=``, its author has said which results count. Otherwise a lookup may decide.
+        if self._spec.evidence is Evidence.DECLARATION and not self._options.get("success"):
             if passing:
                 options = lines.judging_options(tool)
                 yield self._ask(Question.FAILURE_COUNTS_AS_SUCCESS, *options, evidence=_quoted(passing))
@@ -223,16 +231,20 @@ class _ToolReview:
         if members := [*lines.spelled(tool, errors), *lines.refusal_tests(tool, unknown)]:
             yield _ask(Question.REFUSALS, [*lines.imports_for(tool, errors), *lines.as_arguments(members)], tool)
 
-    def _verdict(self, returned: Returned) -> Literal["success", "refused", "unknown"]:
+    def _verdict(self, returned: Returned) -> Literal["success", "refused", "looked up", "unknown"]:
         """How the declaration judges the sample of a result."""
         call = Call(dict.fromkeys(self._tool.arguments, UNKNOWN)).with_result(returned.sample)
         try:
             self._classifier.check_result(call)
-        except ToolRefused:
+        except ToolRefused, PartlyDone:
             return "refused"
-        except ToolError:
-            return "unknown"
-        return "success"
+        except DoubtfulAnswer as doubt:
+            if doubt.kind is not FaultKind.UNRECOGNIZED:
+                return "unknown"
+        else:
+            if self._spec.evidence is Evidence.DECLARATION:
+                return "success"
+        return "looked up" if self._spec.looks_up_refusals else "unknown"
 
     def _about_other_processes(self) -> Iterator[OpenQuestion]:
         tool = self._tool
@@ -301,10 +313,17 @@ class _ToolReview:
             yield self._ask(Question.IRREVERSIBLE, 'approval="never"', "outbox=True")
         if tool.kind != "compensable":
             return
+        if not (self._spec.probe or self._options.get("undo_success")) and _may_answer(self._options.get("undo")):
+            yield self._ask(Question.UNDO_ANSWER, lines.undo_success(tool))
         if tool.likely_kind == "restorable":
             yield self._ask(Question.RESTORABLE, *lines.restorable_options(tool))
         if not self._spec.undoable:
             yield self._ask(Question.UNDOABLE, lines.undoable(tool))
+
+
+def _may_answer(undo: Function | None) -> bool:
+    """Whether an undo's annotation leaves open that it returns a text or data."""
+    return undo is not None and not returns_only(hints_of(undo).get("return", Any), NoneType, bool, UndoResult)
 
 
 def _quoted(results: Iterable[Returned]) -> str:

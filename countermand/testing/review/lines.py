@@ -114,6 +114,11 @@ def success_option(tool: ReviewedTool) -> str:
     return f"success=lambda call: {_identifier(tool.name)}_succeeded(call.result)"
 
 
+def undo_success(tool: ReviewedTool) -> str:
+    """A function that says whether an undo has worked."""
+    return f"undo_success=lambda call: {_identifier(tool.name)}_was_undone(call.undo_result)"
+
+
 def listed(option: str, members: Sequence[str]) -> str:
     """A keyword argument with a list, on several lines if it is long."""
     one_line = f"{option}=[{', '.join(members)}]"

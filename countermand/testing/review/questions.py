@@ -71,6 +71,11 @@ class Question(Enum):
         "Can the tool return a failure as text? It passes on a result that its own code does not show. Without "
         "success=, such a text counts as a success, so half an order would commit. Add to the decorator:"
     )
+    UNDO_ANSWER = _optional(
+        "Does the undo return a text or data? That could report a failure, so a rollback would end as "
+        "partly_compensated. If it raises its failures, let it return None, and annotate that. Otherwise add to the "
+        "decorator:"
+    )
     MEMORY = _optional(
         "Do these variables only stand in for a real service? The tool fills them, and its undo reads them, but they "
         "are empty after a crash. If they are not stand-ins, return what the undo needs, and read it from call.result."

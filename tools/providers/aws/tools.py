@@ -17,6 +17,7 @@ from countermand.tools.providers.aws.connection import PENDING_DEADLINE
 from countermand.tools.providers.aws.instances import LaunchedInstances, LaunchSpec
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
 from countermand.tools.providers.aws.route53 import AliasTarget, HostName, Records, RoutedHostName, RouteHostName
+from countermand.tools.results import has_returned
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
@@ -48,6 +49,7 @@ async def terminate_instances(call: Call[LaunchedInstances]) -> UndoResult | Pen
 @compensable(
     undo=terminate_instances,
     undo_by="key",
+    success=has_returned,
     probe=lambda call: instances.find_launch(call.step),
     probe_by="key",
     idempotent=True,
@@ -84,6 +86,7 @@ async def delete_balancer(call: Call) -> UndoResult | Pending:
 @compensable(
     undo=delete_balancer,
     undo_by="key",
+    success=has_returned,
     probe=lambda call: load_balancers.find(call.step),
     probe_by="key",
     idempotent=True,
@@ -127,6 +130,7 @@ async def restore_host_name(call: Call[RoutedHostName]) -> UndoResult:
 @compensable(
     undo=restore_host_name,
     undo_by="key",
+    success=has_returned,
     probe=lambda call: route53.find_replacement(call.step, RouteHostName(**call.args)),
     probe_by="key",
     idempotent=True,

@@ -22,6 +22,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.toolset import Toolset, application_accounts, toolset_for_account
 from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.decorators import irreversible
+from countermand.tools.results import has_returned
 
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
@@ -170,6 +171,7 @@ class SendMail(FrozenModel):
 
 
 @irreversible(
+    success=has_returned,
     price="free",
     timeout=SEND_TIMEOUT,
     max_attempts=1,

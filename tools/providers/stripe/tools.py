@@ -28,6 +28,7 @@ from countermand.tools.providers.stripe.connection import (
 )
 from countermand.tools.providers.stripe.payments import CardPayment, ChargeRequest, list_captures, list_holds
 from countermand.tools.providers.stripe.refunds import failure_of
+from countermand.tools.results import has_returned
 
 PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_length=255)]
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
@@ -70,6 +71,7 @@ async def release_card_payment(call: Call[CardPayment]) -> UndoResult | Pending:
 @compensable(
     undo=release_card_payment,
     undo_by="fenced_key",
+    success=has_returned,
     probe=lambda call: payments.find_authorization(call.step),
     probe_by="key",
     idempotent=True,
@@ -103,6 +105,7 @@ async def _find_capture(call: Call) -> CardPayment | Pending | Failed | None:
 @compensable(
     undo=refund_card_payment,
     undo_by="fenced_key",
+    success=has_returned,
     probe=_find_capture,
     probe_by="key",
     idempotent=True,

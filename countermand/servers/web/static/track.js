@@ -19,10 +19,11 @@ const REMAINS = {
   second_check: ["pending", "Will be checked again"],
   watching: ["pending", "Watching for a late request"],
   in_doubt: ["failed", "In doubt"],
+  unclear: ["failed", "May not be undone"],
   conflict: ["failed", "Conflict"],
 };
 
-const UNDONE = new Set(["done", "noop", "failed"]);
+const UNDONE = new Set(["done", "noop", "unclear", "failed"]);
 
 /** The track of a saga. */
 export function track(saga) {
@@ -133,7 +134,7 @@ function undoCell(step, saga) {
   const { state, no, how, verified, vouched_by: operator } = step.undo;
   const residual = !saga.running && saga.residuals.find((left) => left.step_no === step.no);
   const [tone, word] = REMAINS[residual?.status] ?? [];
-  if (residual && saga.state === "partly_compensated" && step.effect !== "irreversible")
+  if (residual && saga.state === "partly_compensated" && step.effect !== "irreversible" && state !== "unclear")
     return h("span", { class: "undo failed" }, h("span", { class: "name" }, "Left as it is"), h("small", null, residual.message));
   if (word) {
     const why = residual.status === "waiting" ? how : residual.message;
@@ -143,6 +144,7 @@ function undoCell(step, saga) {
   const words = {
     done: [operator ? `Undone by hand, says ${operator}` : "Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
     noop: ["Nothing to undo", evidence],
+    unclear: "May not be undone",
     failed: "Undo failed",
     pending: step.undo.started ? "Undoing" : "Will be undone",
   };

@@ -20,7 +20,7 @@ from http import HTTPStatus
 import httpx2
 from pydantic import BaseModel, ValidationError
 
-from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.testing import simulator_url
 from countermand.tools import ProbeAnswer
 from order_desk.world.errors import ErrorBody, ErrorDetail
@@ -218,3 +218,8 @@ def _retry_after(response: httpx2.Response) -> timedelta | None:
     """The delay that a response requests, at most a minute."""
     seconds = response.headers.get("Retry-After", "")
     return timedelta(seconds=min(float(seconds), 60)) if seconds.isdecimal() else None
+
+
+def has_answered(_call: Call) -> bool:
+    """The ``success`` of every tool here: each raises its failures. Without this, a probe would follow each call."""
+    return True

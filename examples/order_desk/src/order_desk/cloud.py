@@ -70,6 +70,7 @@ async def _list_clusters() -> list[ListedEffect]:
 @compensable(
     undo=terminate_cluster,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_cluster,
     probe_by="key",
     price=lambda call: quote_total(call.args["quote_id"]),
@@ -124,6 +125,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
 @compensable(
     undo=delete_load_balancer,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_load_balancer,
     probe_by="key",
     price="free",

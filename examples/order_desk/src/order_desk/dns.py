@@ -99,6 +99,7 @@ async def _list_routes() -> list[ListedEffect]:
 @compensable(
     undo=unregister_domain_route,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_route,
     probe_by="key",
     price="free",

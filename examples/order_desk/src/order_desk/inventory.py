@@ -116,6 +116,7 @@ async def _list_reservations() -> list[ListedEffect]:
 @compensable(
     undo=release_stock,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_reservation,
     probe_by="key",
     price="free",

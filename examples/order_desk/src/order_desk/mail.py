@@ -63,6 +63,7 @@ async def _list_mails() -> list[ListedEffect]:
 
 
 @irreversible(
+    success=client.has_answered,
     probe=_find_mail,
     probe_by="key",
     approval="never",

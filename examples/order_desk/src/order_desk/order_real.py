@@ -41,6 +41,7 @@ from countermand.tools.providers.stripe import (
     list_holds,
     release,
 )
+from order_desk.client import has_answered
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
@@ -90,6 +91,7 @@ async def release_order_payment(call: Call[CardPayment]) -> UndoResult | Pending
 @compensable(
     undo=release_order_payment,
     undo_by="fenced_key",
+    success=has_answered,
     probe=lambda call: find_authorization(call.step),
     probe_by="key",
     idempotent=True,
@@ -119,6 +121,7 @@ async def terminate_environment(call: Call[LaunchedInstances]) -> UndoResult | P
 @compensable(
     undo=terminate_environment,
     undo_by="key",
+    success=has_answered,
     probe=lambda call: find_launch(call.step),
     probe_by="key",
     idempotent=True,
@@ -146,6 +149,7 @@ async def launch_environment(call: StepContext, quote_id: Identifier) -> Launche
 
 
 @irreversible(
+    success=has_answered,
     approval="never",
     outbox=True,
     price="free",

@@ -79,6 +79,7 @@ async def _list_authorizations() -> list[ListedEffect]:
 @compensable(
     undo=void_or_refund_payment,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_payment,
     probe_by="key",
     price=lambda call: quote_total(call.args["quote_id"]),
@@ -136,6 +137,7 @@ async def _list_captures() -> list[ListedEffect]:
 @compensable(
     undo=refund_payment,
     undo_by="fenced_key",
+    success=client.has_answered,
     probe=_find_capture,
     probe_by="key",
     price="free",

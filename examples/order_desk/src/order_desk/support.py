@@ -41,6 +41,7 @@ async def _find_ticket(call: Call) -> Ticket | None:
 @compensable(
     undo=withdraw_ticket,
     undo_by="id",
+    success=client.has_answered,
     probe=_find_ticket,
     probe_by="key",
     lands_within=_LANDS_WITHIN,
