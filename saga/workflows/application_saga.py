@@ -424,6 +424,8 @@ class ApplicationSaga:
             reply = reply.model_copy(update={"approval": await self._approval_requests.still_open(state.approval)})
         if state.is_repeated and reply.result is not None:
             return reply.model_copy(update={"repeated": True})
+        if reply.error and state.was_undone:
+            return reply.model_copy(update={"was_undone": True})
         return reply
 
     async def _reply_unless_pending(self, request: CallRequest, state: ClientCallState) -> SagaReply:

@@ -83,6 +83,11 @@ class ClientCallState:
         return self.step is not None and self.step.once_per.is_duplicate
 
     @property
+    def was_undone(self) -> bool:
+        """Whether an undo has removed an effect of the call. As in a report, a mere precaution does not count."""
+        return self.step is not None and self.step.report().was_undone
+
+    @property
     def runs_in_client(self) -> bool:
         """Whether the call's step is under way, and may need its client to run the tool's code."""
         step = self.step

@@ -281,12 +281,14 @@ class SagaReply(FrozenModel):
 
     ``repeated``: the result is an earlier call's (``once_per``). ``invalid_id``: the error is an ``UnownedResourceId``.
     ``result_in``: the call was made before the saga was resumed, and this run of its workflow has the result.
+    ``was_undone``: the call has failed after an effect, which its undo has removed.
     """
 
     result: JsonObject | None = None
     result_in: str = Field(default="", exclude_if=not_)
     error: str = ""
     invalid_id: bool = Field(default=False, exclude_if=not_)
+    was_undone: bool = Field(default=False, exclude_if=not_)
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)

@@ -97,6 +97,11 @@ def refusal(
     return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
 
 
+def undo_note(reply: SagaReply) -> str:
+    """What a model reads after a refusal whose call was undone. "Flight booked, but no cars left" would mislead it."""
+    return "\n\nThe part of this call that had succeeded has been undone." if reply.was_undone else ""
+
+
 def _plain_tool_raises(invocation: ToolInvocation, attempt: ToolAttemptResult) -> bool:
     """Whether the tool without its declaration would have raised, and not have handled its own error."""
     is_handled = isinstance(attempt.raised, ToolException) and invocation.tool.handle_tool_error
@@ -118,7 +123,7 @@ def of_inner_call(invocation: ToolInvocation, attempt: ToolAttemptResult, reply:
     if reply.result is None:
         if attempt.raised and is_pause(attempt.raised):
             raise attempt.raised
-        raise ToolRefused(masked_refusal(without_detail(reply.error)))
+        raise ToolRefused(masked_refusal(without_detail(reply.error)) + undo_note(reply))
 
     if is_lost(reply.result):
         return _as_content(invocation, _RESULT_LOST)

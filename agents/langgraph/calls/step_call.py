@@ -212,6 +212,8 @@ class StepCall:
         if refusal and self._invocation.call_id is None and not self._replays_refusal:
             self._transaction.refused_attempts[record.identity] = self._code.last
             record.refusal_form = self._code.last.refusal_form(self._invocation.tool.definition.results)
+        if refusal:
+            record.refusal_form = record.refusal_form.model_copy(update={"was_undone": self._reply.was_undone})
         if record.done or self._replays_refusal:
             self._skip_consumed_resume_values()
 
@@ -242,7 +244,9 @@ class StepCall:
         if self._replays_refusal:
             in_this_process = transaction.refused_attempts.get(record.identity)
             self._code.last = in_this_process or results.refused_before(self._invocation, record.refusal_form)
-            self._reply = SagaReply(error=record.refusal, invalid_id=record.has_invalid_id)
+            self._reply = SagaReply(
+                error=record.refusal, invalid_id=record.has_invalid_id, was_undone=record.refusal_form.was_undone
+            )
             return
         if record.committed_in:
             # The run is a replay or a fork, and an earlier saga has made this call.
@@ -251,9 +255,10 @@ class StepCall:
         if original_outcome := transaction.request.original_outcome:
             # The run repeats a request with an idempotency key.
             self._reply = original_outcome.reply_to(record.identity, self._tool, recorded_arguments(self._invocation))
-            self._code.last = results.refused_before(
-                self._invocation, original_outcome.refusal_of(record.identity).form
-            )
+            form = original_outcome.refusal_of(record.identity).form
+            self._code.last = results.refused_before(self._invocation, form)
+            if form.was_undone:
+                self._reply = self._reply.model_copy(update={"was_undone": True})
             return
 
         await transaction.threads.mark(caller)
@@ -307,8 +312,9 @@ class StepCall:
         if reply.result is None:
             # A hand-written tool node passes the error's text on to its model.
             reason = without_detail(reply.error) if self._by_model else reply.error
+            remarks = results.undo_note(reply) + self._warning()
             return results.refusal(
-                self._invocation, attempt, reason, warning=self._warning(), in_tool_node=self._task.is_tool_node
+                self._invocation, attempt, reason, warning=remarks, in_tool_node=self._task.is_tool_node
             )
         if attempt.returned:
             # The code has run in this process, so the caller gets the original object, and not a copy from its record.

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
+from operator import not_
 from typing import Self
 
 from langchain_core.messages import ToolMessage
@@ -58,19 +59,23 @@ class CallSite:
 
 
 class RefusalForm(FrozenModel):
-    """How a tool has given its refusal to plain code, so that a repeat in any process can take the same path.
+    """How a call's refusal has reached its caller, so that a repeat in any process can take the same path.
+
+    A model needs only ``was_undone``. The other fields are for plain code.
 
     Attributes:
         raised: The qualified name of the error's class.
         attributes: The error's attributes that are JSON, with their secrets masked. ``args`` is a list, or its text.
         response: The status and the masked body of the error's HTTP response, if it has one.
         returned: The recorded value that it has returned instead.
+        was_undone: The call has had an effect before it failed, and that is undone.
     """
 
     raised: str = ""
     attributes: JsonObject = Field(default={})
     response: tuple[int, Text] | None = None
     returned: JsonObject | None = None
+    was_undone: bool = Field(default=False, exclude_if=not_)
 
 
 class ToolTraits(FrozenModel):
