@@ -6,17 +6,23 @@ After a rollback, the conversation still has the tool's message "booked". So a n
     Nothing remains in effect. Reference: run-4f2a
 
 The model reads that message too, so an effect is named with enough values to tell it from similar ones.
+
+A call that fails halfway is undone at once, and its run goes on. The model's answer then stands, and may leave that
+out. So the reply has a notice beside the answer::
+
+    An attempt did not succeed. Undone: book trip (Porto). Still in effect: book trip (Faro). Reference: run-4f2a
 """
 
 import asyncio
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import datetime
+from operator import not_
 from typing import Literal, TypedDict, cast
 
-from pydantic import JsonValue
+from pydantic import Field, JsonValue
 
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -42,7 +48,7 @@ from countermand.saga.records.search import declared_summary
 
 logger = logging.getLogger("countermand")
 
-_Event = Literal["failed", "revoked", "forked"]
+_Event = Literal["failed", "revoked", "forked", "attempt_undone"]
 _NextStep = Literal["none", "cancelling", "checking", "review"]
 
 
@@ -65,7 +71,8 @@ class CustomerNotice(FrozenModel):
 
     Attributes:
         event: The request has ``failed``, or was ``revoked`` after it had succeeded. With ``forked``, it has succeeded
-            in another version of the conversation, as before an edit.
+            in another version of the conversation, as before an edit. With ``attempt_undone``, it has not failed, but
+            one of its calls has, and what that call had done was undone.
         earlier: Whether it is about an earlier request than the conversation's last.
         reason: Why it has failed, in English or in the words of a refusal; empty if there are no plain words for that.
         cancelled: The effects that were undone.
@@ -180,6 +187,7 @@ _OPENINGS: dict[_Event, str] = {
     "failed": "{request} was not completed",
     "revoked": "{request} was withdrawn",
     "forked": "A request was completed in another version of this conversation",
+    "attempt_undone": "An attempt did not succeed",
 }
 _NEXT_STEP_TEXTS: dict[_NextStep, str] = {
     "none": "",
@@ -233,13 +241,38 @@ async def in_own_words[T](facts: T, write: Callable[[T], str] | None, default: s
 
 
 class NoticeRequest(FrozenModel):
-    """A saga's report, and what only the conversation knows. ``CustomerNotice`` describes the fields."""
+    """A saga's report, and what only the conversation knows. ``CustomerNotice`` describes the other fields.
+
+    Attributes:
+        untold: For a notice beside the run's own answer, the result of ``untold_undos``.
+    """
 
     report: SagaReport
     principal: Principal
     thread_id: str
     earlier: bool = False
     message_ignored: bool = False
+    untold: tuple[str, ...] = Field(default=(), exclude_if=not_)
+
+    @property
+    def event(self) -> _Event:
+        """What the notice is about."""
+        state = self.report.state
+        if was_revoked(self.report):
+            return "revoked"
+        if self.untold and state in {SagaState.OPEN, SagaState.COMMITTED}:
+            return "attempt_undone"
+        return "forked" if state is SagaState.COMMITTED else "failed"
+
+
+def untold_undos(report: SagaReport, told: Collection[str] = ()) -> tuple[str, ...]:
+    """The keys of the steps whose effects were undone, or should have been. A customer has to learn of these.
+
+    A saga that spans several messages has had earlier replies, which have ``told`` of some.
+    """
+    undone = [step.key for step in report.steps if step.was_undone and step.tool != RESERVE_LIMIT]
+    left = [residual.key for residual in report.residuals]
+    return tuple(key for key in dict.fromkeys([*undone, *left]) if key not in told)
 
 
 _NEXT_STEPS: dict[SagaState, _NextStep] = {SagaState.COMPENSATING: "cancelling", SagaState.NEEDS_ATTENTION: "review"}
@@ -265,15 +298,14 @@ _ENDED_FROM_OUTSIDE = {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTOR
 def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> CustomerNotice:
     """Collect the facts. ``steps`` supply the calls' values; without them, a call is named by its tool alone."""
     report = request.report
-    lists = _effects_by_list(report, steps, tools)
+    lists = _effects_by_list(request, steps, tools)
 
-    event: _Event = "forked" if report.state is SagaState.COMMITTED else "failed"
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
     knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
     # The calls that remain are those of an earlier saga, whose run this one has continued.
     has_kept_part = report.state is SagaState.PARTLY_COMPENSATED and not (lists["remaining"] or lists["uncertain"])
     return CustomerNotice(
-        event="revoked" if was_revoked(report) else event,
+        event=request.event,
         earlier=request.earlier or was_revoked(report),
         reason=plain_reason(report),
         cancelled=tuple(lists["cancelled"]),
@@ -294,17 +326,21 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
 
 
 def _effects_by_list(
-    report: SagaReport, steps: Sequence[RecordedStep], tools: Toolset
+    request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset
 ) -> dict[str, list[NoticeEffect]]:
     """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
-    calls_stay = report.state is SagaState.COMMITTED or keeps_calls(report)
+    report = request.report
+    is_about_attempt = request.event == "attempt_undone"
+    calls_stay = is_about_attempt or report.state is SagaState.COMMITTED or keeps_calls(report)
     described = _describe_steps(steps, tools)
     updates = {step.call.step_key for step in steps if step.snapshot and step.result and not step.showed_no_change}
     list_names: dict[tuple[str, str], str] = {}
     unanswered: set[str] = set()
     was_refused = report.cause is not None and report.cause.kind is CauseKind.REFUSED
     names_refusals = keeps_calls(report) or (was_refused and not plain_reason(report))
-    for step in report.steps:
+    # Beside an undone attempt, the finished calls are named too: one that has replaced it may look just like it.
+    named = [step for step in report.steps if not is_about_attempt or step.key in request.untold or step.is_finished]
+    for step in named:
         if step.outcome is not CallOutcome.DONE:
             unanswered.add(step.key)
         # A restore whose response was lost finds nothing when it is retried.

@@ -126,6 +126,7 @@ class TurnResult(StoredModel):
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
         own_text: The reply as the application's ``notice`` has written it, if it has.
+        undo_notice: What ``text`` adds to the graph's own answer, if a call has failed and was undone during the turn.
     """
 
     session: str | None
@@ -142,6 +143,7 @@ class TurnResult(StoredModel):
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)
     own_text: str = Field(default="", exclude_if=not_)
+    undo_notice: str = Field(default="", exclude_if=not_)
 
     @property
     def ending(self) -> TurnOutcome:
@@ -151,7 +153,9 @@ class TurnResult(StoredModel):
     @property
     def text(self) -> str:
         """The answer to the user."""
-        return self.own_text or self._in_english()
+        reply = self.own_text or self._in_english()
+        # The notice comes last, because the answer may have been streamed already.
+        return f"{reply}\n\n{self.undo_notice}" if self.undo_notice else reply
 
     def reply_to(self, principal: Principal) -> CustomerReply | None:
         """The facts for the application's own text; None if we add no remark, or it is a rollback's notice."""
@@ -227,7 +231,7 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
             return None
 
 
-async def notice_for(turn: TurnInput, report: SagaReport) -> AIMessage:
-    """From a workflow, get the notice of a turn's rollback. The application's code may write it, in an activity."""
-    request = NoticeRequest(report=report, principal=turn.principal, thread_id=turn.session or "")
-    return AIMessage(await uninterrupted(run_local_activity(WRITE_NOTICE, turn.graph.name, request, result_type=str)))
+async def notice_for(turn: TurnInput, report: SagaReport, *, untold: tuple[str, ...] = ()) -> str:
+    """From a workflow, get the notice of what a turn has undone. The application may write it, in an activity."""
+    request = NoticeRequest(report=report, principal=turn.principal, thread_id=turn.session or "", untold=untold)
+    return await uninterrupted(run_local_activity(WRITE_NOTICE, turn.graph.name, request, result_type=str))

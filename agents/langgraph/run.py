@@ -45,14 +45,16 @@ from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
 from countermand.agents.langgraph.tracking.tasks import TaskTracker, failure_in, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
-from countermand.agents.langgraph.transaction.rollback_notices import with_earlier_notice
+from countermand.agents.langgraph.transaction.rollback_notices import texts_of, with_notice
 from countermand.agents.langgraph.transaction.run_recorder import never_failing
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
+from countermand.agents.notices import untold_undos
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.pipeline.http_and_network_errors import causes
 
 _JOIN_BACKOFF = Backoff(0.05, 1)
@@ -75,6 +77,7 @@ class WrappedGraphRun:
         scope: The scope of the run's calls.
         undeclared_pause: The error to raise, if the run has paused after an effect without ``on_interrupt``.
         repeated: If the run repeats a request, the result of the first delivery. The graph is then not run.
+        undo_notice: Once the run has ended, what its reply has to say about its own calls that were undone.
     """
 
     def __init__(
@@ -91,6 +94,7 @@ class WrappedGraphRun:
         self.owns = owns
         self.repeated: FinalRunOutput | None = None
         self.undeclared_pause: CountermandError | None = None
+        self.undo_notice = ""
         self._options = options
         self._start = start
         self._has_paused = False
@@ -197,6 +201,32 @@ class WrappedGraphRun:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         with unreachable_means("The graph was not run: try again"):
             await self._find_saga(caller)
+            if self.repeated:
+                self.repeated = await self._with_first_notice(self.repeated)
+
+    async def _with_first_notice(self, first: FinalRunOutput) -> FinalRunOutput:
+        """Add what the first delivery's reply has said about undone calls. Its result was stored before that."""
+        transaction = self.transaction
+        outcome = transaction.request.original_outcome
+        if outcome is None or outcome.report is None or outcome.is_paused or not untold_undos(outcome.report):
+            return first
+
+        # Only the saga's own report tells a precautionary undo from one that has removed an effect.
+        progress = await transaction.saga(outcome.report.id).progress()
+        report = progress.ended.report if progress and progress.ended else outcome.report
+        untold = untold_undos(report)
+        if not untold:
+            return first
+
+        notice = await self._notice_of(report, untold)
+        key = self._start.output_keys
+        if isinstance(key, str):
+            # The output of an ``@entrypoint`` is stored under a single key.
+            return first._replace(state={key: with_notice(first.state.get(key), notice)})
+        return first._replace(state=with_notice(first.state, notice))
+
+    async def _notice_of(self, report: SagaReport, untold: tuple[str, ...]) -> str:
+        return (await texts_of(self.transaction, report, untold=untold)).notice
 
     async def _find_saga(self, caller: WaitingCaller) -> None:
         served = self.transaction.served
@@ -398,7 +428,7 @@ class WrappedGraphRun:
             if self.owns:
                 # An entrypoint that has caught its tasks' interrupts returns none of them.
                 interrupts = self._root.interrupts if self._root.stopped else ()
-                await self._deduplicator.keep(with_earlier_notice(output, self.earlier_notice), interrupts, caller)
+                await self._deduplicator.keep(with_notice(output, self.earlier_notice), interrupts, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 
@@ -409,15 +439,22 @@ class WrappedGraphRun:
         """Tell the runs that overlap with this one that it has ended."""
 
     async def _finish(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished:
+        told = self.transaction.run_state.graphs.told_undos
         finished = await finish(self.transaction, failure_in(error), caller)
         await self._save_recording(error, caller)
         if finished.report is None:
             return finished
 
         caller.send(report_event(finished.report))
+        # A paused run tells at its end, and a repeat has its notice already. A served turn writes its own.
+        has_own_reply = error is None and not (finished.paused or self._is_repeat or self.transaction.served)
+        if has_own_reply and (untold := untold_undos(finished.report, told)):
+            # Only a saga that has ended without a commit has its notice by now.
+            self.undo_notice = finished.notice or await self._notice_of(finished.report, untold)
+
         was_cancelled = not isinstance(error, Exception | None)
         if finished.notice and (finished.is_only_incomplete or was_cancelled):
-            # In these two cases the caller gets neither ``SagaRolledBack`` nor a notice, so only the log tells.
+            # In these two cases the caller gets no ``SagaRolledBack``, and perhaps no notice, so the log tells.
             logger.warning("saga %s: %s", finished.report.id, finished.details)
         return finished
 

@@ -43,9 +43,9 @@ from countermand.agents.langgraph.threads.thread import WRITER
 from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
 from countermand.agents.langgraph.transaction.message_forms import in_form_of
 from countermand.agents.langgraph.transaction.rollback_notices import (
-    earlier_notice_message,
     notice_messages,
-    with_earlier_notice,
+    reply_notice_message,
+    with_notice,
 )
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller
@@ -428,15 +428,16 @@ class _SagaStream:
             yield from self._rest_of_answer(run)
 
     def _rest_of_answer(self, run: WrappedGraphRun) -> Iterator[object]:
-        """Yield the last chunks of a run whose own answer stands, with the notice of any earlier request."""
+        """Yield the last chunks of a run whose own answer stands, with a notice of anything that was undone."""
         chunks = self._chunks
-        told = with_earlier_notice(run.tracker.output, run.earlier_notice)
+        notice = "\n\n".join(filter(None, [run.earlier_notice, run.undo_notice]))
+        told = with_notice(run.tracker.output, notice)
         if told is run.tracker.output:
             yield from self._withheld
             return
 
         output = self._as_yielded(told)
-        yield from chunks.of_notice(earlier_notice_message(run.earlier_notice))
+        yield from chunks.of_notice(reply_notice_message(notice))
         yield from chunks.of("updates", {WRITER: {"messages": told["messages"][-1:]}})
         yield from chunks.of("values", output)
         for chunk in self._withheld:
@@ -453,7 +454,7 @@ class _SagaStream:
         if own_error is not None and report.state in {SagaState.COMPENSATED, SagaState.KEPT}:
             raise finished.note_on(own_error)
         if error is None and (undid_nothing(report) or finished.is_only_incomplete):
-            # The run had no effect, or its effects were kept despite a gap in its work. So its answer is still true.
+            # The run's end has undone no finished call: it had none, or they were kept. So its answer stands.
             yield from self._rest_of_answer(run)
             return
 

@@ -72,7 +72,7 @@ class CauseKind(StrEnum):
 
     Attributes:
         REFUSED: A tool refused a call.
-        NO_EFFECT: A graph's call was refused, and no other call took effect, so nothing had to be undone.
+        NO_EFFECT: A graph's call was refused, and no call was in effect at the run's end.
         UNAVAILABLE: A call's provider or worker could not be reached, or its tool raised an error that is no refusal.
         UNKNOWN: A call ended without a known outcome.
         CANCELLED: The run was cancelled.
@@ -445,7 +445,7 @@ class SagaReport(StoredModel):
 
 
 def undid_nothing(report: SagaReport) -> bool:
-    """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
+    """Whether a graph's saga ended with a refusal, and with nothing to roll back. The model's answer then stands."""
     had_no_effect = report.cause is not None and report.cause.kind is CauseKind.NO_EFFECT
     return report.state in UNDONE and had_no_effect
 

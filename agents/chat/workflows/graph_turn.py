@@ -22,6 +22,7 @@ from datetime import datetime, timedelta
 from itertools import count
 from typing import Any, override
 
+from langchain_core.messages import AIMessage
 from pydantic import JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
@@ -41,6 +42,7 @@ from countermand.agents.chat.workflows.run_io import (
     RunWaitConditions,
     StaticBreakpoint,
 )
+from countermand.agents.notices import untold_undos
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.temporal_queries import initial_state
@@ -50,7 +52,7 @@ from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, back
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed, TemporalUnreachable
 from countermand.saga.model.exception_formatting import as_time, for_developer
 from countermand.saga.model.ids import HELD
-from countermand.saga.model.reports import CauseKind, RollbackCause, SagaState, undid_nothing
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.workflow_helpers import (
     signal_workflow,
@@ -147,6 +149,8 @@ class GraphTurn(ApplicationSaga):
         # What the current turn has produced so far, and how many of the guard's verdicts belong to earlier turns.
         self._output = GraphRunOutput()
         self._earlier_verdicts = 0
+        # The keys of the undone steps of which the turns so far have told.
+        self._told_undos: set[str] = set()
         # Where the thread is now, and where it returns to if this saga is rolled back.
         self._thread = turn.thread
         self._committed_thread = turn.thread
@@ -515,10 +519,13 @@ class GraphTurn(ApplicationSaga):
         is_open = open_until is not None
 
         messages = [*self._output.messages]
-        # A run that was refused before any effect has nothing to undo, so the graph's own answer is enough.
+        # A run that was refused with nothing in effect has nothing to roll back, so the graph's own answer stands.
         is_answer_true = is_committed or is_open or (undid_nothing(report) and bool(messages))
-        if not is_answer_true:
-            messages.append(await notice_for(turn, report))
+        undo_notice = ""
+        if is_answer_true:
+            undo_notice = await self._notice_of_undos(report)
+        else:
+            messages.append(AIMessage(await notice_for(turn, report)))
         if not messages:
             messages.append(without_answer(report))
 
@@ -546,7 +553,16 @@ class GraphTurn(ApplicationSaga):
             amounts={} if turn.session else amounts_by_step(map(SagaStep.recorded, self._saga.steps)),
             open_until=open_until,
             messages=messages,
+            undo_notice=undo_notice,
         )
+
+    async def _notice_of_undos(self, report: SagaReport) -> str:
+        """The notice of the calls that were undone during the current turn; empty if there are none."""
+        untold = untold_undos(report, self._told_undos)
+        if not untold or not workflow.patched("a turn tells of its undone calls"):
+            return ""
+        self._told_undos.update(untold)
+        return await notice_for(self._turn, report, untold=untold)
 
 
 def _as_review(decision: ClosedApproval) -> JsonObject:

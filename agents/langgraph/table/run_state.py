@@ -40,6 +40,7 @@ class GraphRuns(BaseModel):
         resumed_by: The digests of the idempotency keys with which they were resumed.
         replays: Whether the run starts from a checkpoint of a run whose saga has committed.
         finishes: If 0.6 has resumed them after their pivot in this saga, the saga that has their earlier calls.
+        told_undos: The keys of the undone steps of which the replies to earlier messages have told.
         misnumbered: Kept for ``tracking/child_tasks.py``, as are ``requests``.
     """
 
@@ -48,6 +49,7 @@ class GraphRuns(BaseModel):
     resumed_by: list[str] = []
     replays: bool = False
     finishes: str = ""
+    told_undos: tuple[str, ...] = ()
     misnumbered: dict[str, int] = {}
     requests: dict[str, tuple[str, str, int]] = {}
 

@@ -60,8 +60,9 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTracker
-from countermand.agents.langgraph.transaction.rollback_notices import had_effects, texts_of
+from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
+from countermand.agents.notices import untold_undos
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import AccessDenied, AnswerConflict, CountermandError, NothingToResume
 from countermand.saga.model.ids import RUN
@@ -422,7 +423,7 @@ class SagaResolver:
                 notices.append((report, notice))
         if not self._is_resuming or await self._notify(notices, caller):
             # In the thread, a notice follows its own request. In the reply, it follows a later one.
-            untold = [report for report, _ in notices if had_effects(report)]
+            untold = [report for report, _ in notices if untold_undos(report)]
             self.new_notices += [(await texts_of(transaction, report, earlier=True)).notice for report in untold]
         return saga_ref
 

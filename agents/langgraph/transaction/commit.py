@@ -28,6 +28,7 @@ from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished, logger
+from countermand.agents.notices import untold_undos
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, SagaFailed, TemporalUnreachable, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
@@ -125,6 +126,8 @@ async def _keep_open(transaction: Transaction) -> TransactionFinished | None:
     if report.state is not SagaState.OPEN:
         # The saga has stopped without a request of ours, as when its lease has run out.
         return None
+    # This message's reply tells of them, so a later reply must not.
+    transaction.run_state.graphs.told_undos = untold_undos(report)
     await transaction.pause_for_message()
     return TransactionFinished(None, report, open_until=deadline)
 
@@ -349,7 +352,7 @@ def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
 
 
 def _cause_by_effects(calls: CallTable, kind: CauseKind, message: str, advice: str) -> RollbackCause:
-    """Build a cause of this kind; or of the kind ``NO_EFFECT``, if the run has had no effect.
+    """Build a cause of this kind; or of the kind ``NO_EFFECT``, if no call of the run is in effect.
 
     A rollback that undoes nothing leaves the graph's own answer true, so the caller may still get that answer.
     """

@@ -55,10 +55,17 @@ class OutcomeTexts(NamedTuple):
     details: str
 
 
-async def texts_of(transaction: Transaction, report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
-    """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
-    principal = transaction.saga_client.start.principal
-    request = NoticeRequest(report=report, principal=principal, thread_id=transaction.threads.first_id, earlier=earlier)
+async def texts_of(
+    transaction: Transaction, report: SagaReport, *, earlier: bool = False, untold: tuple[str, ...] = ()
+) -> OutcomeTexts:
+    """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread. See ``NoticeRequest``."""
+    request = NoticeRequest(
+        report=report,
+        principal=transaction.saga_client.start.principal,
+        thread_id=transaction.threads.first_id,
+        earlier=earlier,
+        untold=untold,
+    )
     # A run without a step may never have connected.
     steps, tools = await read_steps(await transaction.engine.client(), report) if report.steps else ([], Toolset())
     # The customer of a served run reads the notice of its turn, which ``GraphHost`` writes.
@@ -117,18 +124,13 @@ def notice_messages(messages: Sequence[object], report: SagaReport, notice: str)
     return [*answers, last]
 
 
-def had_effects(report: SagaReport) -> bool:
-    """Whether a rollback has undone an effect, or has left one."""
-    return bool(report.residuals) or any(step.was_undone and step.tool != RESERVE_LIMIT for step in report.steps)
-
-
-def earlier_notice_message(notice: str) -> BaseMessage:
-    """The notice of an earlier request as a message of the reply. The thread has its own, with another id."""
+def reply_notice_message(notice: str) -> BaseMessage:
+    """A notice as a message of a run's reply. If the thread has that notice too, it has another id there."""
     return as_notice(AIMessage(notice, id=uuid.uuid4().hex), NoticeKind.ROLLBACK)
 
 
-def with_earlier_notice(state: Any, notice: str) -> Any:  # noqa: ANN401 - the graph defines its state
-    """Return a run's output with the notice of an earlier request in its last message; without either, as it is.
+def with_notice(state: Any, notice: str) -> Any:  # noqa: ANN401 - the graph defines its state
+    """Return a run's output with a notice in its last message; without either, as it is.
 
     Many applications show only that message. It must keep the run's own answer, which may confirm a new booking.
     """
@@ -141,4 +143,4 @@ def with_earlier_notice(state: Any, notice: str) -> Any:  # noqa: ANN401 - the g
     is_data = state.get(STRUCTURED_RESPONSE) is not None and not unanswered_calls(messages)
     if not is_data and (reply := preceded_by(notice, last)):
         return {**state, "messages": [*before, reply]}
-    return {**state, "messages": [*messages, *in_form_of(messages, [earlier_notice_message(notice)])]}
+    return {**state, "messages": [*messages, *in_form_of(messages, [reply_notice_message(notice)])]}
