@@ -4,12 +4,13 @@
 import travel
 from deepagents import create_deep_agent
 from langchain_core.messages import HumanMessage
+from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaRolledBack, compensable
 
 
-@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]))
+@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]), refusals=[ToolException])
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")

@@ -5,13 +5,14 @@ import operator
 from typing import Annotated, TypedDict
 
 import travel
+from langchain_core.tools import ToolException
 from langgraph.graph import START, StateGraph
 from langgraph.types import Send
 
 from countermand import Countermand, SagaRolledBack, compensable
 
 
-@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]))
+@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]), refusals=[ToolException])
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")

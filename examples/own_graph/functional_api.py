@@ -2,13 +2,14 @@
 """LangGraph's functional API, with a plain function as the tool."""
 
 import travel
+from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 
 from countermand import Countermand, SagaRolledBack, compensable
 
 
-@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]))
+@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]), refusals=[ToolException])
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")

@@ -7,6 +7,7 @@ from typing import Any
 import travel
 from langchain.tools import tool
 from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
@@ -15,7 +16,9 @@ from langgraph.types import Command, interrupt
 from countermand import Countermand, Principal, SagaRolledBack, compensable
 
 sagas = Countermand()
-cancellable = compensable(undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]))
+cancellable = compensable(
+    undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]), refusals=[ToolException]
+)
 
 
 @cancellable

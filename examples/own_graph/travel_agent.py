@@ -7,11 +7,14 @@ import travel
 from langchain.agents import create_agent
 from langchain.tools import ToolRuntime, tool
 from langchain_core.messages import HumanMessage
+from langchain_core.tools import ToolException
 
 from countermand import Countermand, Principal, SagaRolledBack, compensable
 
 sagas = Countermand()
-cancellable = compensable(undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]))
+cancellable = compensable(
+    undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]), refusals=[ToolException]
+)
 
 
 @dataclass

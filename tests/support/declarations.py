@@ -3,4 +3,4 @@
 from countermand import ToolRefused
 
 RAISES = {"refusals": (ToolRefused,)}
-"""Says of a tool that returns text that it raises its failures, and changes nothing else."""
+"""Says of a tool that it raises its failures, and changes nothing else."""

@@ -106,6 +106,7 @@ class Tracker:
             undoable=has_no_comment if asks else None,
             lands_within=PROMPT,
             visible_within=PROMPT,
+            **RAISES,
         )
         def create(title: str) -> Issue:
             return self.create(title)

@@ -9,6 +9,7 @@ from temporalio.client import Client
 from countermand import Call, FrozenModel, SagaState, StepContext, UndoResult, compensable
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from order_desk.testing import WorldUnderTest
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep
 from tests.support.served_tools import served
 
@@ -21,7 +22,7 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
     async def undo(_call: Call) -> UndoResult:
         return UndoResult(effective=True)
 
-    @compensable(undo=undo, undo_by="key", idempotent=True).on_worker
+    @compensable(undo=undo, undo_by="key", idempotent=True, **RAISES).on_worker
     async def healthy(call: StepContext) -> FrozenModel:
         """Wait for the other tool."""
         attempts.append(call.attempt)
@@ -29,7 +30,7 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
         await unblocked.wait()
         return FrozenModel()
 
-    @compensable(undo=undo, undo_by="fenced_key", idempotent=True).on_worker
+    @compensable(undo=undo, undo_by="fenced_key", idempotent=True, **RAISES).on_worker
     async def legacy_sdk(call: StepContext) -> FrozenModel:
         """Call a blocking library."""
         attempts.append(call.attempt)

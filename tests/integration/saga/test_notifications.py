@@ -13,6 +13,7 @@ from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.stuck import StuckCause, read_backlog, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.servers import until
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.histories import check_workflows
@@ -23,7 +24,7 @@ ENTRIES = SagaAuditEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=d
 APPENDING = RetryActivityInput(activity=APPEND, args=(ENTRIES, None))
 
 
-@irreversible()
+@irreversible(**RAISES)
 async def wire_money() -> FrozenModel:
     """Wire money."""
     return FrozenModel()

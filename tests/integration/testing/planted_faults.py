@@ -10,7 +10,7 @@ from typing import Any
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.tools import BaseTool, tool
 
-from countermand import Call, compensable, irreversible, read_only
+from countermand import Call, ToolRefused, compensable, irreversible, read_only
 from countermand.testing import InjectedFault, OfflineModel
 
 SOON = timedelta(milliseconds=1)
@@ -190,7 +190,7 @@ def undo_reads_a_modules_variable(agency: Agency, *, repaired: bool) -> list[Bas
 
 
 def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    @irreversible(approval="never", outbox=repaired)
+    @irreversible(approval="never", outbox=repaired, refusals=(ToolRefused,))
     @tool
     def mail(item: str, idempotency_key: str) -> int | None:
         """Send a mail."""

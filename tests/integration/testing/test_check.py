@@ -39,6 +39,7 @@ from tests.integration.testing.planted_faults import (
     undo_reads_a_modules_variable,
     undo_restores_the_old_stock,
 )
+from tests.support.declarations import RAISES
 
 each_agent = pytest.mark.parametrize("tools_of", PLANTED, ids=lambda tools_of: tools_of.__name__)
 
@@ -100,7 +101,7 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
 def test_a_late_request_that_its_fence_rejects_is_not_resent() -> None:
     agency, rejected = Agency(), list[str]()
 
-    @compensable(undo=agency.cancel, undo_by="fenced_key")
+    @compensable(undo=agency.cancel, undo_by="fenced_key", **RAISES)
     def book(item: str, idempotency_key: str) -> int | None:
         if idempotency_key in agency.keys:
             rejected.append(item)

@@ -15,6 +15,7 @@ from countermand import (
 )
 from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
 from countermand.tools.adapters.saga_tool import SagaTool
+from tests.support.declarations import RAISES
 from tests.support.tracker import Tracker, only
 
 
@@ -39,7 +40,7 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
     def delete(call: Call[dict[str, Any]]) -> None:
         tracker.delete(call.result["number"])
 
-    @compensable(undo=delete)
+    @compensable(undo=delete, **RAISES)
     def summarize(text: str) -> dict[str, Any]:
         return tracker.create(writer.invoke(text).text)
 

@@ -8,6 +8,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, UndoResult
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorators import compensable, read_only
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 
@@ -24,12 +25,12 @@ async def undo_any(call: Call[BaseModel]) -> UndoResult:
     return UndoResult(effective=True)
 
 
-@compensable(undo=undo_any, price="free")
+@compensable(undo=undo_any, price="free", **RAISES)
 async def hang_picture(picture: str) -> Done:
     return Done(what=picture)
 
 
-@compensable(undo=undo_any, price="free")
+@compensable(undo=undo_any, price="free", **RAISES)
 async def paint_wall(wall: str) -> Done:
     return Done(what=wall)
 

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 from temporalio import activity
 
 from countermand import Call, FrozenModel, Pending, ToolRefused, Toolset, ToolUnavailable, UndoResult, compensable
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep
 
 
@@ -33,7 +34,7 @@ class Bank:
             self.reversed.append(call.args["account"])
             return UndoResult(effective=True)
 
-        @compensable(undo=reverse)
+        @compensable(undo=reverse, **RAISES)
         async def post(account: str) -> Entry:
             """Post an entry."""
             if account == "closed":

@@ -102,7 +102,7 @@ class Shop:
         def cancel(call: Call) -> None:
             provider.orders[call.result["order_id"]] = "cancelled"
 
-        @compensable(undo=cancel, undo_by="id", locks=f"{name}:stock")
+        @compensable(undo=cancel, undo_by="id", locks=f"{name}:stock", refusals=(ToolRefused,))
         def order() -> dict[str, Any]:
             """Order from the stock that all customers share."""
             provider.orders[len(provider.orders) + 1] = "placed"

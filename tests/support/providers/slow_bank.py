@@ -109,7 +109,8 @@ async def slow_transfer(
 
 
 @compensable(
-    undo=lambda call: _refund_once(call.step, call.args["refund_within"], call.args["poll_after"], call.result)
+    undo=lambda call: _refund_once(call.step, call.args["refund_within"], call.args["poll_after"], call.result),
+    refusals=(ToolRefused,),
 ).on_worker
 @tool(args_schema=Transfer)
 async def blind_transfer(
@@ -124,7 +125,7 @@ async def _unbook(call: Call) -> None:
     BOOKS[call.step.saga_id].booked.remove(call.args["what"])
 
 
-@compensable(undo=_unbook).on_worker
+@compensable(undo=_unbook, refusals=(ToolRefused,)).on_worker
 async def book_item(call: StepContext, what: str) -> Item:
     """Books anything but a car."""
     if what == "car":
@@ -133,7 +134,7 @@ async def book_item(call: StepContext, what: str) -> Item:
     return Item(what=what)
 
 
-@irreversible(approval="never", outbox=True).on_worker
+@irreversible(approval="never", outbox=True, refusals=(ToolRefused,)).on_worker
 async def mail_later(call: StepContext, what: str) -> Item:
     """Sends a mail at the commit."""
     if what == "bounce":
@@ -142,7 +143,7 @@ async def mail_later(call: StepContext, what: str) -> Item:
     return Item(what=what)
 
 
-@irreversible(approval="never").on_worker
+@irreversible(approval="never", refusals=(ToolRefused,)).on_worker
 async def mail_now(call: StepContext, what: str) -> Item:
     """Sends a mail."""
     return await mail_later.declaration.forward(call, Item(what=what))

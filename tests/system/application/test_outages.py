@@ -12,6 +12,7 @@ from countermand import Call, Countermand, SagaRolledBack, SagaState, compensabl
 from countermand.saga import TemporalUnreachable
 from countermand.settings import Settings
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk, chain, settings_for
 from tests.support.servers.tcp_proxy import tcp_proxy
 
@@ -29,7 +30,7 @@ async def _book_through_outage(client: Client, settings: Settings, moment: str) 
         reach("undo")
         desk.cancel(call.result)
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, **RAISES)
     async def book(what: str) -> dict[str, int]:
         reach(f"booking a {what}")
         return desk.reserve(what)
@@ -83,7 +84,7 @@ async def _finish_despite_outage(settings: Settings, moment: str, seconds: int, 
             loop.call_soon_threadsafe(proxy.cut)
             loop.call_soon_threadsafe(loop.call_later, seconds, proxy.heal)
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     async def book(what: str) -> dict[str, int]:
         reach(f"booking a {what}")
         return desk.reserve(what)

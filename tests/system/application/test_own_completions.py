@@ -11,6 +11,7 @@ from countermand import Countermand, Pending, SagaRolledBack, ToolRefused, compe
 from countermand.operations import ResidualAction, ResidualDecision, StepCompletion, complete, decide
 from countermand.settings import Settings
 from tests.support.commands import Commands
+from tests.support.declarations import RAISES
 
 
 async def test_its_client_signs_completions_and_decisions(tmp_path: Path) -> None:
@@ -20,7 +21,7 @@ async def test_its_client_signs_completions_and_decisions(tmp_path: Path) -> Non
     def recall(_call: object) -> None:
         raise ToolRefused("the bank has paid it out")
 
-    @compensable(undo=recall)
+    @compensable(undo=recall, **RAISES)
     def transfer(idempotency_key: str) -> dict[str, str] | Pending:
         """Send money."""
         loop.call_soon_threadsafe(sent.put_nowait, idempotency_key)

@@ -33,6 +33,7 @@ from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from tests.support.commands import CommandResult, Commands, Running
+from tests.support.declarations import RAISES
 from tests.support.histories.payloads import decode_payloads
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.clerk import clerk_with
@@ -262,7 +263,7 @@ PLANTED = {"argument": "5555555555554444", "result": "sk-live_" + "0" * 24, "err
 SETTING = "value-of-a-setting"
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, **RAISES)
 def open_account(card: str) -> dict[str, str]:
     """Open an account."""
     return {"apiKey": PLANTED["result"], "card": card}

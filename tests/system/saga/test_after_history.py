@@ -25,6 +25,7 @@ from countermand.settings import Settings
 from countermand.testing import until
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
+from tests.support.declarations import RAISES
 from tests.support.deleted_histories import delete_history
 from tests.support.plans import Plan, PlannedStep, execute_plan
 from tests.support.sagas.env import DemoEnv
@@ -134,7 +135,7 @@ async def test_values_too_large_to_carry_outlive_the_history(
     async def remove_note(call: Call[Note]) -> None:
         notes.remove(call.result.text)
 
-    @compensable(undo=remove_note)
+    @compensable(undo=remove_note, **RAISES)
     async def add_note(text: str) -> Note:
         notes.append(text * 100_000)
         return Note(text=notes[-1])

@@ -11,6 +11,7 @@ from countermand import Call, FrozenModel, StepContext, ToolRefused, ToolUnavail
 from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal, ReturnedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
+from tests.support.declarations import RAISES
 
 CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
 
@@ -85,7 +86,7 @@ class Receipt(FrozenModel):
 
 
 async def test_a_typed_result_that_looks_like_an_error_is_no_success() -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", **RAISES)
     async def charge_card(cents: int = 100) -> Receipt:  # noqa: ARG001 - part of the schema
         return Receipt(status="declined")
 

@@ -22,6 +22,7 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
 from countermand.saga.model.types import CallOutcome
 from order_desk.payments import authorize_payment, capture_payment
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import chain
 from tests.support.sagas.env import DemoEnv
 from tests.support.toolset import SHARED
@@ -176,7 +177,7 @@ class Payment(BaseModel):
 async def test_the_report_has_the_money_of_calls_without_a_tool_message(sagas: Countermand) -> None:
     charged: list[int] = []
 
-    @compensable(undo=lambda call: charged.remove(call.args["cents"]), money="capture")
+    @compensable(undo=lambda call: charged.remove(call.args["cents"]), money="capture", **RAISES)
     def charge_fee(cents: int) -> Payment:
         """Charge a fee."""
         charged.append(cents)

@@ -20,6 +20,7 @@ from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
 from tests.support.contexts import settled_context
+from tests.support.declarations import RAISES
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import Desk, Obedient
 
@@ -104,7 +105,7 @@ async def test_an_edit_is_finished_although_its_client_dies(sagas: Countermand, 
         assert has_died.wait(30)
         desk.cancel(call.result)
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, **RAISES)
     def book(what: str) -> dict[str, int]:
         """Book it."""
         return desk.reserve(what)

@@ -35,6 +35,7 @@ from countermand import (
 from countermand.saga.client.admission import AdmissionPermit
 from countermand.saga.model.activity_inputs import StepInput
 from countermand.testing.harness import ToolInterceptor
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import THREAD, Desk, Obedient, simulated_settings, with_deadline
 
 DEADLINE = 30
@@ -66,7 +67,7 @@ async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves
     """Together they hold the lock for longer than their recovery deadline."""
     desk = Desk()
 
-    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock of the burst")
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock of the burst", **RAISES)
     async def book(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.15)
         return desk.reserve(what)
@@ -82,7 +83,7 @@ async def test_a_call_waits_for_each_holder_as_long_as_its_recovery_deadline(sag
     own = Desk(locks="basket:{args.what}")
     desk = Desk()
 
-    @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock")
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock", **RAISES)
     async def take(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.5)
         return desk.reserve(what)
@@ -154,7 +155,7 @@ async def test_a_run_with_an_effect_is_never_turned_away_from_a_lock(tmp_path: P
     all_have_booked = asyncio.Barrier(8)
     impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
 
-    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock")
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock", **RAISES)
     async def take(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
@@ -210,7 +211,7 @@ async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_o
     desk = Desk()
     all_are_calling = threading.Barrier(MORE_THAN_A_LOOPS_THREADS)
 
-    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=DEADLINE))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=DEADLINE), **RAISES)
     def book(what: str) -> dict[str, int]:
         all_are_calling.wait(DEADLINE)
         return desk.reserve(what)
@@ -230,7 +231,7 @@ async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
         recovered.wait(DEADLINE)
         hanging.cancel(call.result)
 
-    @compensable(undo=cancel, timeout=timedelta(seconds=2 * DEADLINE))
+    @compensable(undo=cancel, timeout=timedelta(seconds=2 * DEADLINE), **RAISES)
     async def hold(what: str) -> dict[str, int]:
         return hanging.reserve(what)
 
@@ -297,7 +298,7 @@ async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) ->
     """The application's loop is busy for longer than the timeout, from when the call is sent."""
     desk = Desk()
 
-    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=0.5))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=0.5), **RAISES)
     async def book(what: str) -> dict[str, int]:
         return desk.reserve(what)
 

@@ -40,6 +40,7 @@ from countermand.saga.model.reports import PendingStep, can_go_forward
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
+from tests.support.declarations import RAISES
 from tests.support.keys import call_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
@@ -49,7 +50,7 @@ from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.segments import newest_segment, segment_ended
 
 
-@compensable(undo=lambda _: None)
+@compensable(undo=lambda _: None, **RAISES)
 @tool(args_schema=Transfer)
 async def hasty_transfer(
     call: StepContext, deadline: timedelta, poll_after: timedelta, **_unused: object
@@ -70,7 +71,7 @@ def _refuse_refund(_call: Call) -> None:
     raise ToolRefused("the account is closed")
 
 
-@compensable(undo=_refuse_refund)
+@compensable(undo=_refuse_refund, **RAISES)
 async def stuck_transfer() -> Paid:
     """Its refund is refused."""
     return Paid(receipt=7)

@@ -6,6 +6,7 @@ import pytest
 
 from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
 from countermand.saga.model.sizes import IN_FLIGHT_BYTES, MAX_BYTES
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import Desk
 
 
@@ -17,7 +18,7 @@ async def test_concurrent_calls_of_the_largest_size_are_rolled_back(sagas: Count
     all_return = asyncio.Barrier(at_once)
     text = "x" * (MAX_BYTES - 1_000)
 
-    @compensable(undo=lambda call: stored.discard(call.args["number"]))
+    @compensable(undo=lambda call: stored.discard(call.args["number"]), **RAISES)
     async def store(number: int, body: str) -> dict[str, str]:
         stored.add(number)
         await all_return.wait()

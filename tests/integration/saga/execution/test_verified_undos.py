@@ -33,6 +33,7 @@ from countermand.saga.audit.entries import UndoEntry
 from countermand.saga.audit.receipt_checks import read_leaf
 from countermand.saga.model.reports import ResidualStatus
 from countermand.tools import ToolDeclarationError
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
 from tests.support.rollbacks import rolled_back_after
 
@@ -233,7 +234,7 @@ class CardCharge(Charge):
 def test_the_calling_process_undoes_with_the_very_result(sagas: Countermand) -> None:
     returned, undone = CardCharge(id="c1"), list[object]()
 
-    @compensable(undo=lambda call: undone.append(type(call.result)))
+    @compensable(undo=lambda call: undone.append(type(call.result)), **RAISES)
     def charge() -> Charge:
         return returned
 
@@ -256,7 +257,7 @@ def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
 ) -> None:
     cloud = Cloud([], [])
 
-    @compensable(undo=lambda call: cloud.delete(call.result.name))
+    @compensable(undo=lambda call: cloud.delete(call.result.name), **RAISES)
     def start(name: str) -> Handle:
         return Handle(cloud.start(name), padding)
 
@@ -288,7 +289,7 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
 ) -> None:
     table, undone = Table(), list[int]()
 
-    @compensable(undo=lambda call: undone.append(id(call.result)))
+    @compensable(undo=lambda call: undone.append(id(call.result)), **RAISES)
     def insert() -> Table:
         return table
 

@@ -26,6 +26,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import RETRANSMISSION_TIME
 from countermand.saga.recovery.alerts import SLOW
 from countermand.testing import servers
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
@@ -71,7 +72,7 @@ class Gateway:
         async def find(_call: Call) -> Nothing | None:
             return Nothing() if self.has_landed() else None
 
-        @compensable(undo=refund, undo_by="key", max_attempts=1, optional=optional)
+        @compensable(undo=refund, undo_by="key", max_attempts=1, optional=optional, **RAISES)
         async def pay(idempotency_key: str) -> Nothing:  # noqa: ARG001 - its undo is by key
             """Pay."""
             return self.send()

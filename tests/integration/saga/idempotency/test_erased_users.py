@@ -30,6 +30,7 @@ from countermand.saga.history.segments import published_state
 from countermand.saga.history.temporal_queries import owner_query
 from countermand.saga.records.store import records_of
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk, Scripted
 from tests.support.sagas.segments import newest_segment
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
@@ -124,7 +125,7 @@ async def test_copies_of_requests_that_had_effects_are_refused(ada: Customer, de
 async def test_a_request_that_has_left_no_effect_is_not_taken_for_erased(ada: Customer, failure: Exception) -> None:
     sent: list[str] = []
 
-    @compensable(undo=lambda _: None, undo_by="id", optional=True)
+    @compensable(undo=lambda _: None, undo_by="id", optional=True, **RAISES)
     def redeem(what: str) -> dict[str, str]:
         """Redeem a coupon."""
         sent.append(what)
@@ -182,7 +183,7 @@ async def test_a_saga_that_needs_attention_is_not_erased_once_its_segment_is_ter
     def cancel(_call: object) -> None:
         raise ToolRefused("the desk is closed")
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, **RAISES)
     async def book(what: str) -> dict[str, str]:
         """Book something."""
         booked.append(what)

@@ -18,6 +18,7 @@ from countermand import Call, Countermand, Limit, Limits, Money, Policy, Princip
 from countermand.operations import revoke
 from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Scripted, with_deadline
 
 
@@ -39,7 +40,7 @@ class Restaurant:
             self.hidden_until = time.monotonic() + lag - 0.01
             return {"id": self.made}
 
-        @irreversible(approval="never")
+        @irreversible(approval="never", **RAISES)
         def cancel(what: str) -> int:
             return self.tables.pop(what)
 

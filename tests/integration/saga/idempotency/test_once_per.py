@@ -37,6 +37,7 @@ from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
+from tests.support.declarations import RAISES
 from tests.support.deleted_histories import delete_history
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk, with_deadline
@@ -50,7 +51,7 @@ def _unmake(call: Call) -> None:
     MADE.remove(call.args["what"])
 
 
-@compensable(undo=_unmake, once_per="{args.what}")
+@compensable(undo=_unmake, once_per="{args.what}", **RAISES)
 def make_once(what: str) -> dict[str, str]:
     """Make something."""
     MADE.append(what)
@@ -165,7 +166,7 @@ def test_a_redelivered_request_gets_its_repeats_again(sagas: Countermand, desk: 
 def test_a_repeat_with_other_arguments_is_refused(sagas: Countermand, ada: Principal, *, in_one_saga: bool) -> None:
     paid: list[int] = []
 
-    @compensable(undo=lambda call: paid.remove(call.args["cents"]), once_per="{args.order}")
+    @compensable(undo=lambda call: paid.remove(call.args["cents"]), once_per="{args.order}", **RAISES)
     def pay_back(order: str, cents: int) -> dict[str, str]:
         paid.append(cents)
         return {"order": order}
@@ -320,7 +321,7 @@ async def test_an_operator_decides(
     def cancel(_call: Call) -> None:
         raise ToolRefused("too late")
 
-    @compensable(undo=cancel, once_per="{args.what}")
+    @compensable(undo=cancel, once_per="{args.what}", **RAISES)
     def order(what: str) -> int:
         made.append(what)
         if made == ["lost"]:

@@ -8,6 +8,7 @@ from pydantic import AfterValidator, BaseModel, Field
 
 from countermand import Call, StepContext, Toolset, UndoResult, compensable
 from countermand.saga.model.types import JsonObject
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 
@@ -31,14 +32,14 @@ async def recall_payout(call: Call[Payout]) -> UndoResult:
     return UndoResult(effective=True)
 
 
-@compensable(undo=recall_payout, price="free")
+@compensable(undo=recall_payout, price="free", **RAISES)
 async def send_payout(step: StepContext, payout: Payout) -> Payout:
     """Pay out."""
     RECEIVED[step.saga_id] = [payout]
     return payout
 
 
-@compensable(undo=recall_payout, price="free")
+@compensable(undo=recall_payout, price="free", **RAISES)
 async def send_with_fee(step: StepContext, payout: Payout) -> Payout:
     """Pay out, for a fee."""
     RECEIVED[step.saga_id] = []

@@ -38,6 +38,7 @@ from countermand import (
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain, simulated_settings
 
 ONE_PURCHASE = Limit(money=Money(amount=150, currency="eur"))
@@ -56,7 +57,7 @@ def new_tenant() -> Principal:
 def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
     charged: list[int] = []
 
-    @compensable(undo=lambda call: Desk().cancel(call.result), price=one_euro, alternatives=[])
+    @compensable(undo=lambda call: Desk().cancel(call.result), price=one_euro, alternatives=[], **RAISES)
     def charge_unanswered() -> dict[str, int]:
         charged.append(100)
         raise TimeoutError
@@ -199,7 +200,7 @@ async def test_a_refund_by_an_operator_frees_only_its_own_share_of_the_day(sagas
 def test_a_purchase_in_doubt_keeps_only_its_own_share_of_the_day(sagas: Countermand) -> None:
     desk = Desk(price=one_euro, alternatives=[])
 
-    @compensable(undo=lambda call: desk.cancel(call.result), price=one_euro, alternatives=[])
+    @compensable(undo=lambda call: desk.cancel(call.result), price=one_euro, alternatives=[], **RAISES)
     def charge_in_doubt() -> dict[str, int]:
         raise TimeoutError
 
@@ -359,7 +360,7 @@ def test_the_rest_of_a_run_keeps_its_principal_and_reports_all_that_remains(saga
 
 @pytest.mark.parametrize("last", ["ship", "book", "nothing"])
 def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk: Desk, last: str) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def ship_parcel() -> dict[str, int]:
         return desk.reserve("parcel")
 
@@ -382,7 +383,12 @@ def test_the_rest_of_a_run_needs_no_second_payment(sagas: Countermand) -> None:
     desk = Desk(price=one_euro, alternatives=[], purchase="what")
 
     @compensable(
-        undo=lambda call: desk.cancel(call.result), price=one_euro, alternatives=[], purchase="what", paid_by="book"
+        undo=lambda call: desk.cancel(call.result),
+        price=one_euro,
+        alternatives=[],
+        purchase="what",
+        paid_by="book",
+        **RAISES,
     )
     def deliver(what: str) -> dict[str, int]:
         return desk.reserve(f"delivery of {what}")

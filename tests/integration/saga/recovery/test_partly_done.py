@@ -23,6 +23,7 @@ from countermand.saga.history.segments import locate
 from countermand.saga.ledger.handover import Handover, RecoveryTrigger
 from countermand.saga.recovery.send import start_segment
 from countermand.saga.recovery.terminated_saga import recover
+from tests.support.declarations import RAISES
 from tests.support.plans import PlannedStep
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.segments import newest_segment, rolled_back
@@ -44,7 +45,7 @@ def cancel_part(call: Call[dict[str, str]]) -> None:
     BOOKED[call.step.saga_id].discard(call.result["booked"])
 
 
-@compensable(undo=cancel_part)
+@compensable(undo=cancel_part, **RAISES)
 def book_trip(call: StepContext, padding: int) -> dict[str, str]:
     BOOKED[call.saga_id] |= {"flight", "hotel"}
     raise PartlyDone("no answer", result={"booked": "flight", "terms": "x " * padding}) from TimeoutError()

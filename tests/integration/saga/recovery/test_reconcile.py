@@ -21,6 +21,7 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect
+from tests.support.declarations import RAISES
 from tests.support.keys import EXECUTION, call_key, is_of_saga, key_pattern, parsed
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
@@ -210,7 +211,7 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
     async def list_tips() -> list[ListedEffect]:
         return listed
 
-    @irreversible(approval="never", list_effects=list_tips)
+    @irreversible(approval="never", list_effects=list_tips, **RAISES)
     async def give_tip(call: StepContext, given: Money) -> Tip:
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * given.amount, currency="eur"))
         return Tip(given=given)
@@ -232,7 +233,7 @@ async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> N
     async def list_fees() -> list[ListedEffect]:
         return listed
 
-    @irreversible(approval="never", list_effects=list_fees)
+    @irreversible(approval="never", list_effects=list_fees, **RAISES)
     async def charge_fee(call: StepContext, cents: int) -> Fee:
         listed.extend(ListedEffect(key=call.step_key, kind="fee", id=fee) for fee in ("first", "first", "second"))
         return Fee(cents=cents)
@@ -256,12 +257,12 @@ async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None
     async def list_tips() -> list[ListedEffect]:
         return listed
 
-    @irreversible(approval="never")
+    @irreversible(approval="never", **RAISES)
     async def tip_waiter(call: StepContext, cents: int) -> Tip:
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1"))
         return Tip(cents=cents)
 
-    @irreversible(approval="never", list_effects=list_tips, formerly="tip_waiter")
+    @irreversible(approval="never", list_effects=list_tips, formerly="tip_waiter", **RAISES)
     async def tip_staff(cents: int) -> Tip:
         return Tip(cents=cents)
 

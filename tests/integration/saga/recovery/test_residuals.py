@@ -24,6 +24,7 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.declarations import RAISES
 from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
@@ -150,7 +151,7 @@ async def test_a_step_that_was_accepted_and_then_revoked_is_called_undone(sagas:
     booked: list[str] = []
     is_undoable = False
 
-    @compensable(undo=lambda _: booked.clear(), undoable=lambda _: is_undoable)
+    @compensable(undo=lambda _: booked.clear(), undoable=lambda _: is_undoable, **RAISES)
     def book(what: str) -> dict[str, str]:
         """Book something."""
         booked.append(what)

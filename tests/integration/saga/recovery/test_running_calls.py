@@ -14,6 +14,7 @@ from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from countermand.testing.servers import DEADLINE
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import Desk
 from tests.support.sagas.segments import rolled_back, segment_ended
 from tests.support.servers.tcp_proxy import tcp_proxy
@@ -29,7 +30,7 @@ class SlowDesk(Desk):
         self.has_begun = threading.Event()
         self.may_answer = threading.Event()
 
-        @compensable(undo=lambda call: self.cancel(call.result), timeout=timeout)
+        @compensable(undo=lambda call: self.cancel(call.result), timeout=timeout, **RAISES)
         def book_room() -> dict[str, int]:
             self.has_begun.set()
             self.may_answer.wait(DEADLINE)

@@ -25,6 +25,7 @@ from countermand.runtime.databases import log_location
 from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.revocation.client import RevocationReport
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import Obedient, chain, simulated_settings
 from tests.support.providers.dependent_orders import ADA, OPERATOR, Provider, Shop
 
@@ -307,7 +308,7 @@ def test_an_open_saga_is_seen_by_an_id_that_it_uses(shop: Shop, tool: str, user:
 
 @pytest.mark.parametrize(("meanwhile", "outcome"), [("wrap_order:1", "conflict"), ("order greet:1", "undo")])
 def test_a_saga_that_has_used_an_id_is_seen_although_it_has_ended_first(shop: Shop, meanwhile: str, outcome: str):
-    @compensable(undo=lambda _: shop.provider.orders.update({1: "cancelled"}), undo_by="id")
+    @compensable(undo=lambda _: shop.provider.orders.update({1: "cancelled"}), undo_by="id", **RAISES)
     def preorder() -> dict[str, int]:
         """Order without a lock."""
         shop.provider.orders[1] = "placed"

@@ -19,6 +19,7 @@ from countermand.saga import workflow_saga
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.sagas.segments import rolled_back
 
 RESERVED: dict[str, str] = {}
@@ -31,7 +32,7 @@ def _release(call: Call) -> None:
     RESERVED.pop(call.key, None)
 
 
-@compensable(undo=_release, undo_by="fenced_key")
+@compensable(undo=_release, undo_by="fenced_key", **RAISES)
 def reserve_item(item: str, idempotency_key: str) -> dict[str, str]:
     """Reserve an item."""
     if item == "piano":

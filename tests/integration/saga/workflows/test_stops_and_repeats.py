@@ -21,6 +21,7 @@ from countermand.saga.idempotency.requests import IdempotentRequest, start_once
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
+from tests.support.declarations import RAISES
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN
@@ -33,13 +34,13 @@ class Parcel(FrozenModel):
     """A parcel."""
 
 
-@irreversible(approval="never", price="free")
+@irreversible(approval="never", price="free", **RAISES)
 async def ship_parcel() -> Parcel:
     """Ship a parcel."""
     return Parcel()
 
 
-@irreversible(approval="always", price="free")
+@irreversible(approval="always", price="free", **RAISES)
 async def ship_valuables() -> Parcel:
     """Ship a parcel, once a person has approved it."""
     return Parcel()

@@ -59,7 +59,7 @@ class Agency:
         def cancel(call: Call) -> None:
             self.remove(call.key)
 
-        @compensable(undo=cancel, undo_by="key")
+        @compensable(undo=cancel, undo_by="key", refusals=(ToolRefused,))
         def book(item: str, idempotency_key: str) -> dict[str, str]:
             """Book an item."""
             return self.add(idempotency_key, item).model_dump()
@@ -70,7 +70,7 @@ class Agency:
         async def cancel(call: Call) -> None:
             self.remove(call.key)
 
-        @compensable(undo=cancel, undo_by="key", idempotent=True).on_worker
+        @compensable(undo=cancel, undo_by="key", idempotent=True, refusals=(ToolRefused,)).on_worker
         @tool(args_schema=Wish)
         async def book(call: StepContext, item: str, card_token: str) -> Booking:  # noqa: ARG001 - part of the schema
             """Book an item."""

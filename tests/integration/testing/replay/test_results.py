@@ -23,6 +23,7 @@ from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, recorded
+from tests.support.declarations import RAISES
 
 STEPS = (
     ScriptStep(calls=(ScriptCall(tool="quote"),)),
@@ -36,7 +37,7 @@ def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book table
         """Quote the deposit."""
         return {"price": bugs.get("price", 20)}
 
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, **RAISES)
     def book(day: str, covers: int) -> dict[str, object]:
         generated = {"booking_id": uuid.uuid4().hex, "created_at": datetime.now(UTC).isoformat()}
         generated |= {name: str(bugs[name]) for name in ("points", "table_id") if name in bugs}
@@ -77,7 +78,7 @@ async def test_a_changed_number_is_an_id_if_the_state_has_a_new_row_under_it(sag
     rows: dict[int, str] = {}
     numbers = count(41)
 
-    @compensable(undo=lambda call: rows.pop(call.result))
+    @compensable(undo=lambda call: rows.pop(call.result), **RAISES)
     def book(day: str) -> int:
         rows[number := next(numbers)] = day
         return number

@@ -20,6 +20,7 @@ from langgraph.types import Command, interrupt
 from countermand import Call, Countermand, CountermandError, FrozenModel, SagaRolledBack, StepContext, compensable
 from countermand.testing import ScriptedModel
 from countermand.tools import JsonObject
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Scripted, chain
 
 DAY = date(2030, 1, 1)
@@ -153,7 +154,7 @@ def test_a_tool_of_a_toolset_works_in_a_graph(sagas: Countermand) -> None:
     def put_back(call: Call) -> None:
         held[call.key] = None
 
-    @compensable(undo=put_back).on_worker
+    @compensable(undo=put_back, **RAISES).on_worker
     async def take_thing(call: StepContext, what: str) -> Thing:
         held[call.key] = Thing(what=what)
         return Thing(what=what)

@@ -23,6 +23,7 @@ from countermand.tools.providers.stripe.connection import current_account
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account
 from order_desk.testing import WorldUnderTest
+from tests.support.declarations import RAISES
 from tests.support.mcp.shop import Shop, load_tools, open_shop, refund_by_key
 from tests.support.own_graphs import GO, Scripted, chain, settings_for
 
@@ -34,7 +35,7 @@ class Posting(FrozenModel):
     amount: int
 
 
-@compensable(undo=lambda _: None, price="free").on_worker
+@compensable(undo=lambda _: None, price="free", **RAISES).on_worker
 async def update_balance(account: int, amount: int) -> Posting:
     """Add to a balance by reading and writing it."""
     return Posting(account=account, amount=amount)
@@ -172,7 +173,7 @@ async def test_a_tool_runs_only_with_the_lifespan_of_its_toolset(
         with bound(connection, rack):
             yield
 
-    @compensable(undo=lambda _: None)
+    @compensable(undo=lambda _: None, **RAISES)
     async def hang_up(what: str) -> Coat:
         connection.get().append(what)
         return Coat(what=what)

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field, RootModel
 from countermand import Countermand, compensable
 from countermand.tools import ToolDeclarationError
 from tests.integration.tools.declarations.support import revoked
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, chain
 from tests.support.rollbacks import rolled_back_after
 
@@ -49,7 +50,7 @@ async def test_a_date_keeps_its_time_zone(sagas: Countermand, is_revoked: bool) 
 def test_a_default_of_another_type_than_its_annotation_is_undone(sagas: Countermand, default: float) -> None:
     charges = []
 
-    @compensable(undo=lambda call: charges.remove(call.result))
+    @compensable(undo=lambda call: charges.remove(call.result), **RAISES)
     def charge(amount: Decimal, tip: Decimal = default) -> float:
         charges.append(total := float(amount) + float(tip))
         return total

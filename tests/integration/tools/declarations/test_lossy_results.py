@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field, PlainSerializer
 
 from countermand import Call, Countermand, compensable
 from tests.integration.tools.declarations.support import revoked
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD
 from tests.support.rollbacks import rolled_back_after
 
@@ -36,7 +37,7 @@ def seller(sold: list[int], cancel: Callable[[Ticket], object]) -> Any:
         cancel(call.result)
         sold.remove(call.result.number)
 
-    @compensable(undo=undo)
+    @compensable(undo=undo, **RAISES)
     def sell() -> Ticket:
         sold.append(TICKET.number)
         return TICKET
@@ -126,7 +127,7 @@ async def test_a_revocation_gets_an_equal_result_or_fails(sagas: Countermand, bo
         if call.result.item or call.result.line:
             cancelled.append(call.result)
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, **RAISES)
     def book() -> Booking:
         return booking
 

@@ -24,6 +24,7 @@ from countermand import (
 )
 from countermand.tools import ToolDeclarationError
 from tests.integration.tools.declarations.support import SOON, Order
+from tests.support.declarations import RAISES
 from tests.support.rollbacks import rolled_back_after
 
 # LangChain and pydantic reserve these, and ``idempotency_key`` is a declaration.
@@ -125,7 +126,7 @@ def test_a_missing_value_names_no_action(
     tables: list[str] = []
     evening = uuid.uuid4().hex
 
-    @compensable(undo=lambda call: tables.remove(call.args["guest"]), once_per=once_per)
+    @compensable(undo=lambda call: tables.remove(call.args["guest"]), once_per=once_per, **RAISES)
     def book_table(guest: str, at: str, email: str | None = None) -> list[str | None]:
         tables.append(guest)
         return [at, email]

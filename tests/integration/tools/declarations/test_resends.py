@@ -2,6 +2,7 @@
 
 from countermand import Countermand, compensable, irreversible
 from tests.integration.tools.declarations.support import Order, ShopError
+from tests.support.declarations import RAISES
 
 
 def test_a_call_without_a_key_is_resent_if_its_tool_classifies_the_error_as_busy(sagas: Countermand) -> None:
@@ -24,7 +25,7 @@ def test_a_resend_gets_the_arguments_as_they_were_passed(sagas: Countermand) -> 
     charges: dict[str, int] = {}
     outages = [ConnectionRefusedError(), ConnectionRefusedError()]
 
-    @compensable(undo=lambda _: charges.clear(), undo_by="key")
+    @compensable(undo=lambda _: charges.clear(), undo_by="key", **RAISES)
     def charge(order: Order, idempotency_key: str) -> int:
         order.total += 10
         if outages:

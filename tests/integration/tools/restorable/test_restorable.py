@@ -29,6 +29,7 @@ from countermand import (
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.tools import ToolDeclarationError, call_tool
 from tests.integration.tools.restorable.rollbacks import conflicts, rolled_back
+from tests.support.declarations import RAISES
 from tests.support.mcp.shop import load_tools
 from tests.support.own_graphs import GO, THREAD, asks, says
 from tests.support.tracker import PROMPT, Issue, Tracker, only
@@ -450,7 +451,7 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
             rows[call.result] = retries.pop()
         return UndoResult(effective=found is not None)
 
-    @compensable(undo=delete_and_let_the_user_retry, lands_within=PROMPT, visible_within=PROMPT)
+    @compensable(undo=delete_and_let_the_user_retry, lands_within=PROMPT, visible_within=PROMPT, **RAISES)
     def log_visit() -> int:
         rows[1] = "visit"
         return 1

@@ -35,6 +35,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import bound
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, asks, chain, says
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
@@ -210,7 +211,7 @@ def test_a_pivot_waits_for_the_other_effects_of_its_message(
 
 
 def test_a_script_can_not_choose_an_injected_argument(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def rent(user: Annotated[str, InjectedToolArg]) -> dict[str, int]:
         return desk.reserve(user)
 
@@ -275,7 +276,7 @@ def test_a_script_that_failed_after_its_pivot_is_not_run_again(sagas: Counterman
 async def test_a_script_has_its_callers_context(sagas: Countermand, desk: Desk) -> None:
     tenant = ContextVar("tenant", default="nobody")
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def rent() -> dict[str, int]:
         return desk.reserve(tenant.get())
 
@@ -291,7 +292,7 @@ def test_only_the_ids_that_a_scripts_calls_return_are_owned(sagas: Countermand, 
     def find_order() -> dict[str, str]:
         return {"order_id": "o1"}
 
-    @compensable(undo=lambda call: desk.cancel(call.result), ids={"order_id": "order"})
+    @compensable(undo=lambda call: desk.cancel(call.result), ids={"order_id": "order"}, **RAISES)
     def ship(order_id: str) -> dict[str, int]:
         return desk.reserve(order_id)
 
@@ -339,7 +340,7 @@ def test_a_resumed_script_gets_its_earlier_refusals(sagas: Countermand, desk: De
     refusals = [ToolRefused("it is full")]
     reasons: list[str] = []
 
-    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=["what"])
+    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=["what"], **RAISES)
     def reserve(what: str) -> dict[str, int]:
         if refusals:
             raise refusals.pop()

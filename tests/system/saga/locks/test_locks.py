@@ -17,6 +17,7 @@ from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers import pauses
 from tests.support.providers.pauses import REFUSED, Handle, paused_after
@@ -38,7 +39,7 @@ async def restore_page(call: Call[Text]) -> None:
     pages[call.result.page] = call.result.text
 
 
-@compensable(undo=restore_page, locks="page:{args.page}")
+@compensable(undo=restore_page, locks="page:{args.page}", **RAISES)
 async def append_text(page: str, text: str) -> Text:
     before = Text(page=page, text=pages[page])
     pages[page] += text

@@ -29,6 +29,7 @@ from countermand import (
     irreversible,
     restorable,
 )
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering, asks, chain, says
 
 
@@ -456,7 +457,7 @@ def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> N
 def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
     made: list[str] = []
 
-    @compensable(undo=lambda _: made.remove("order"), ids={"result.order_id": "order"})
+    @compensable(undo=lambda _: made.remove("order"), ids={"result.order_id": "order"}, **RAISES)
     def order() -> dict[str, str]:
         made.append("order")
         return {"order_id": "o-17"}

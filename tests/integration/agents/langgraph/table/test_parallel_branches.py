@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 
 from countermand import Countermand, SagaRolledBack, compensable
 from countermand.tools.adapters.saga_tool import SCOPE
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk, chain
 
 AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)
@@ -46,7 +47,7 @@ def test_a_branch_does_not_take_the_call_of_one_that_is_retried(sagas: Counterma
     ada_is_retried = threading.Event()
     bob_has_booked = threading.Event()
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def book_seat() -> dict[str, int]:
         """Book a seat."""
         return desk.reserve(passenger.get())
@@ -70,7 +71,7 @@ def test_a_branch_does_not_take_the_call_of_one_that_is_retried(sagas: Counterma
 
 
 def with_injected_argument(desk: Desk) -> Any:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     @tool
     def book_for(what: Annotated[str, InjectedToolArg]) -> dict[str, int]:
         """Book what the application injects."""

@@ -14,6 +14,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from countermand import Countermand, SagaReport, SagaRolledBack, StepContext, ToolRefused, compensable, irreversible
 from countermand.saga.history.load import STATUS
 from countermand.testing.servers import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk, chain, with_deadline
 
 
@@ -26,7 +27,7 @@ class Trip:
         self._vehicles = vehicles.split()
         self._may_mail = threading.Event()
 
-        @compensable(undo=lambda call: self.desk.cancel(call.result), alternatives=["what"])
+        @compensable(undo=lambda call: self.desk.cancel(call.result), alternatives=["what"], **RAISES)
         def book(what: str, step: StepContext) -> dict[str, int]:
             async def has_mail() -> bool:
                 saga = (await sagas.client()).get_workflow_handle(step.saga_id)

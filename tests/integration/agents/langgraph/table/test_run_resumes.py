@@ -17,6 +17,7 @@ from langgraph.types import Command, RetryPolicy, interrupt
 
 from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 YES: Any = Command(resume="yes")
@@ -70,7 +71,7 @@ async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Counterm
 
 @pytest.mark.parametrize("where", ["tool", "static", "outer graph"])
 def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: str) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True, **RAISES)
     def confirm(what: str) -> dict[str, int]:
         if where != "static":
             interrupt(what)

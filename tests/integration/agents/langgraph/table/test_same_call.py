@@ -18,6 +18,7 @@ from pydantic import BaseModel, Field
 
 from countermand import Call, Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
 from countermand.tools import ToolDeclarationError
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, answering
 
 APPROVE = {"decisions": [{"type": "approve"}]}
@@ -96,7 +97,7 @@ class TimedData:
 @pytest.mark.parametrize("is_set", [False, True])
 @pytest.mark.parametrize("has_own_node", [False, True])
 def test_a_generated_default_is_no_change_of_the_state(sagas, desk, schema, through, *, is_set, has_own_node):
-    @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
+    @compensable(undo=lambda call: desk.cancel(call.result), approval="always", **RAISES)
     @tool(description="Order.")
     def checkout(state: Annotated[Any, InjectedState(through)]) -> dict[str, int]:  # noqa: ARG001
         return desk.reserve("lamp")
@@ -128,7 +129,7 @@ class CartModel(BaseModel):
 
 @pytest.mark.parametrize("added", [(["lamp"], ["yacht"]), ([], ["yacht"]), (["lamp"], [])], ids=str)
 def test_a_default_that_its_node_changes_is_part_of_the_call(sagas, desk, added):
-    @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
+    @compensable(undo=lambda call: desk.cancel(call.result), approval="always", **RAISES)
     @tool(description="Order.")
     def checkout(cart: Annotated[Any, InjectedState("cart")]) -> dict[str, int]:
         return desk.reserve(str(cart))

@@ -19,6 +19,7 @@ from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
 
 from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused, compensable, irreversible
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, answering, chain
 
 YES: Any = Command(resume="yes")
@@ -65,7 +66,7 @@ def test_an_effect_that_only_a_retry_has_had_is_not_committed_unseen(sagas: Coun
     refusals = [ToolRefused("not yet")]
     attempts = count()
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def book(what: str) -> dict[str, int]:
         if refusals:
             raise refusals.pop()
@@ -339,7 +340,7 @@ def test_code_that_catches_a_childs_interrupt_still_asks_its_question(
 
 
 def test_code_that_takes_a_tasks_approval_for_an_error_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
-    @irreversible(approval="always")
+    @irreversible(approval="always", **RAISES)
     def pay(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
@@ -361,7 +362,7 @@ def test_a_child_that_starts_after_an_equal_one_has_paused_has_effects_of_its_ow
 ) -> None:
     asked: list[object] = []
 
-    @irreversible(approval="always")
+    @irreversible(approval="always", **RAISES)
     def pay(what: str) -> dict[str, int]:
         return desk.reserve(what)
 

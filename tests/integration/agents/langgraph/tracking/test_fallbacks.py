@@ -13,6 +13,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, interrupt
 
 from countermand import Countermand, Policy, compensable, irreversible
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
@@ -78,7 +79,7 @@ def catch_all(request: Any, handler: Any) -> Any:
 
 
 def test_a_call_that_waits_for_a_siblings_approval_is_made_despite_a_middleware(sagas: Countermand, desk: Desk) -> None:
-    @irreversible(approval="never")
+    @irreversible(approval="never", **RAISES)
     def mail(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
@@ -92,11 +93,11 @@ def test_a_call_that_waits_for_a_siblings_approval_is_made_despite_a_middleware(
 
 
 def test_a_call_that_waits_for_a_siblings_question_is_made_despite_a_middleware(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True, **RAISES)
     def seat(what: str) -> dict[str, int]:
         return desk.reserve(interrupt(f"Which seat on the {what}?"))
 
-    @irreversible(approval="never")
+    @irreversible(approval="never", **RAISES)
     def mail(what: str) -> dict[str, int]:
         return desk.reserve(what)
 

@@ -26,6 +26,7 @@ from countermand.saga.model.masking import SECRET
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from tests.support.declarations import RAISES
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, Desk, Scripted, asks, chain, says
 
@@ -128,11 +129,11 @@ def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, m
 
 
 def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Countermand) -> None:
-    @compensable(undo=lambda _: None, ids={"result.card_id": "card"})
+    @compensable(undo=lambda _: None, ids={"result.card_id": "card"}, **RAISES)
     def add_card() -> dict[str, str]:
         return {"card_id": "card_1"}
 
-    @compensable(undo=lambda _: None, ids={"card_id": "card"})
+    @compensable(undo=lambda _: None, ids={"card_id": "card"}, **RAISES)
     def add_bag(card_id: str) -> dict[str, str]:
         return {"paid_with": card_id}
 

@@ -16,6 +16,7 @@ from pydantic import BaseModel
 
 from countermand import Countermand, SagaRolledBack, ToolRefused, Toolset, compensable, irreversible
 from countermand.tools import ToolDeclarationError
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 
@@ -141,7 +142,7 @@ def test_a_tool_that_may_return_text_is_rejected_before_any_effect(sagas, desk, 
 
 
 def test_the_rejection_names_all_such_tools(sagas, desk):
-    @irreversible
+    @irreversible(**RAISES)
     def mail() -> str: ...
 
     with pytest.raises(ToolDeclarationError, match="'mail', 'pay' may"):

@@ -27,6 +27,7 @@ from countermand import (
     irreversible,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
 
 
@@ -141,7 +142,7 @@ def test_a_run_that_is_resumed_twice_stays_within_its_limits(sagas: Countermand,
 
 
 def test_a_group_that_was_complete_before_a_resume_stays_so(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     def pay(what: str) -> dict[str, int]:
         return desk.reserve(f"payment for {what}")
 

@@ -30,6 +30,7 @@ from countermand import (
 from countermand.saga import TemporalUnreachable
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -102,7 +103,7 @@ async def test_a_block_does_not_commit_a_stream_that_it_left(sagas: Countermand,
 
 
 async def test_a_cancel_during_a_call_undoes_that_call_too(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES)
     async def slow(what: str) -> dict[str, int]:
         run.cancel()
         for _ in range(100):
@@ -119,7 +120,7 @@ async def test_a_cancel_during_a_call_undoes_that_call_too(sagas: Countermand, d
 async def test_a_thread_that_books_after_its_timeout_is_undone(sagas: Countermand, desk: Desk) -> None:
     given_up = threading.Event()
 
-    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=1))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=1), **RAISES)
     def late(what: str) -> dict[str, int]:
         given_up.wait()
         return desk.reserve(what)
