@@ -13,6 +13,7 @@ from countermand.agents.batch.batch_file import read_batch
 from countermand.agents.batch.lines import BatchInvalid
 from countermand.agents.batch.templates import Wording
 from countermand.payloads.encryption import AesGcmCipher
+from countermand.saga.client.databases.statements import kind_of_statement
 from countermand.saga.model.csv_escaping import without_formulas
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_file, masked_for_log, masked_json, without_password
@@ -143,6 +144,19 @@ _STORED = (
 )
 
 
+_DIALECTS = ("postgresql", "mysql", "sqlite", "mssql", "oracle")
+_STATEMENTS = (
+    b"/* a /* b */ */ WITH c(d) AS (DELETE FROM e RETURNING *) SELECT $f$;$f$, E'\\'', \"g\" FROM h.i(%(j)s) -- k",
+    b"BEGIN; # a\nEXPLAIN ANALYZE /*!50000 UPDATE */ `b` SET [c] = 'd'",
+)
+
+
+def judge_statement(data: bytes) -> None:
+    """The first byte chooses the dialect."""
+    if data:
+        kind_of_statement(data[1:].decode(errors="replace"), _DIALECTS[data[0] % len(_DIALECTS)])
+
+
 def _with_each_choice(choices: int, inputs: Sequence[bytes]) -> list[bytes]:
     return [bytes([choice]) + data for choice in range(choices) for data in inputs]
 
@@ -155,4 +169,9 @@ TARGETS = {
         b'"id" "text" "model" "max_attempts" order stub: script: openai: sep= \\ud800 \\u0000 NaN 1e999'.split(),
     ),
     "envelope": Target(open_envelope, _with_each_choice(len(_ENVELOPES), _STORED)),
+    "sql": Target(
+        judge_statement,
+        _with_each_choice(len(_DIALECTS), _STATEMENTS),
+        b"/* */ /*! -- $$ $a$ E' %( )s select from begin explain analyze".split(),
+    ),
 }

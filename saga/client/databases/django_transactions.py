@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from threading import Event
 from typing import Any, NamedTuple, Self
 
-from countermand.saga.client.databases.writes import WRITE, WatchedTransaction, check_write, current_use
+from countermand.saga.client.databases.statements import StatementKind, kind_of_statement
+from countermand.saga.client.databases.writes import WatchedTransaction, check_write, current_use
 
 
 class _Atomic(NamedTuple):
@@ -55,9 +56,11 @@ def observing_django() -> Generator[set[WatchedTransaction]]:
 
     def execute(statement: Callable[..., object], sql: object, params: object, many: bool, context: Any) -> object:  # noqa: ANN401
         result = statement(sql, params, many, context)
-        if WRITE.match(str(sql)):
-            check_write(context["cursor"])
-            written.add(context["connection"])
+        used = context["connection"]
+        kind = kind_of_statement(_text_of(sql, used), used.vendor)
+        if kind is not StatementKind.READ:
+            check_write(kind, context["cursor"])
+            written.add(used)
         return result
 
     uncommitted: set[WatchedTransaction] = set()
@@ -66,6 +69,13 @@ def observing_django() -> Generator[set[WatchedTransaction]]:
             stack.enter_context(connection.execute_wrapper(execute))
         yield uncommitted
     uncommitted.update(_watch(connection) for connection in written if connection.in_atomic_block)
+
+
+def _text_of(sql: Any, connection: Any) -> str:  # noqa: ANN401 - Django is not a dependency
+    """A statement for psycopg may also be bytes, or composed of objects."""
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    return sql.as_string(connection.connection) if hasattr(sql, "as_string") else str(sql)
 
 
 def _connections(*, in_use: bool) -> list[Any]:

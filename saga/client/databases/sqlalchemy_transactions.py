@@ -10,7 +10,8 @@ from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
-from countermand.saga.client.databases.writes import WRITE, DatabaseUse, WatchedTransaction, check_write, current_use
+from countermand.saga.client.databases.statements import StatementKind, kind_of_statement
+from countermand.saga.client.databases.writes import DatabaseUse, WatchedTransaction, check_write, current_use
 from countermand.saga.model.errors import TransactionOpen
 
 if TYPE_CHECKING:
@@ -71,8 +72,9 @@ def _before_statement(connection: Connection, *_: object) -> None:
 
 def _after_statement(conn: Connection, statement: str, context: DefaultExecutionContext, **_: object) -> None:
     for use in current_use.get():
-        if context.is_crud or WRITE.match(statement):
-            check_write(context.cursor)
+        kind = kind_of_statement(statement, conn.dialect.name)
+        if kind is not StatementKind.READ:
+            check_write(kind, context.cursor)
             if not _commits_at_once(conn):
                 use.written.add(conn.get_transaction())
 

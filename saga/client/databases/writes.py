@@ -1,6 +1,5 @@
 """What Django's and SQLAlchemy's transactions have in common."""
 
-import re
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -8,12 +7,10 @@ from dataclasses import dataclass, field
 from threading import Event
 from typing import Any, NoReturn
 
+from countermand.saga.client.databases.statements import StatementKind
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.toolset import bound
-
-WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
-"""The beginning of an SQL statement that writes."""
 
 _ROLLED_BACK = for_developer(
     "its write to the database was rolled back, and its undo was stopped at a change that may reverse it twice",
@@ -76,9 +73,11 @@ current_use: ContextVar[Sequence[DatabaseUse]] = ContextVar("database_use", defa
 """Empty outside of a tool's function, and in the background work that a function has left behind."""
 
 
-def check_write(cursor: Any) -> None:  # noqa: ANN401 - that of any driver
-    """Fail a write that has just changed rows, if its function must not. Its transaction is then rolled back."""
+def check_write(kind: StatementKind, cursor: Any) -> None:  # noqa: ANN401 - that of any driver
+    """Fail a write that may have changed rows, if its function must not. Its transaction is then rolled back."""
     for use in current_use.get():
+        if use.may_change_rows:
+            continue
         # SQLite counts the rows of ``RETURNING`` only as they are fetched.
-        if not use.may_change_rows and (cursor.rowcount or cursor.description):
+        if kind is StatementKind.UNCOUNTED_WRITE or cursor.rowcount or cursor.description:
             use.stop(ToolRefused(_ROLLED_BACK))

@@ -107,10 +107,11 @@ def test_an_undo_lasts_whichever_transaction_is_rolled_back(
     assert (ending(sagas, report), order.exists) == ("compensated", False)
 
 
-def test_a_write_that_was_rolled_back_is_not_reversed_again(sagas: Countermand) -> None:
+@pytest.mark.parametrize("beginning", ["", "-- lamps\n", "/* lamps */", "WITH one AS (SELECT 1)"])
+def test_a_write_that_was_rolled_back_is_not_reversed_again(sagas: Countermand, beginning: str) -> None:
     def add(amount: int) -> None:
         with atomic(), cursor() as sql:
-            sql.execute("UPDATE stock SET lamps = lamps + %s", [amount])
+            sql.execute(f"{beginning} UPDATE stock SET lamps = lamps + %s", [amount])  # noqa: S608 - a constant
 
     @compensable(undo=lambda _: add(1))
     def take_lamp() -> None:

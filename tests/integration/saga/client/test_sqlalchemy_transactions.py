@@ -161,6 +161,45 @@ def test_a_write_that_was_rolled_back_is_not_reversed_again(
         assert connection.scalar(text("select lamps from stock")) == 5
 
 
+TAKE = "update stock set lamps = lamps - 1"
+PUT_BACK = "update stock set lamps = lamps + 1"
+
+
+@pytest.mark.parametrize(
+    ("call", "undo", "state", "lamps"),
+    [
+        (f"-- take one\n{TAKE}", PUT_BACK, "needs_attention", 5),
+        (f"with one as (select 1) {TAKE}", PUT_BACK, "needs_attention", 5),
+        (TAKE, f"/* put it back */ {PUT_BACK}", "needs_attention", 5),
+        (TAKE, f"with one as (select 1) {PUT_BACK}", "needs_attention", 5),
+        (TAKE, "-- update nothing\nwith one as (select 1) select * from stock, one", "compensated", 5),
+        ("-- update nothing\nwith one as (select 1) select * from stock, one", PUT_BACK, "compensated", 6),
+        ("savepoint before_payment", PUT_BACK, "compensated", 6),
+    ],
+)
+def test_after_a_rollback_only_writes_keep_an_undo_from_writing(
+    sagas: Countermand, shop: Shop, *, call: str, undo: str, state: str, lamps: int
+) -> None:
+    def put_back(_call: Call) -> None:
+        with shop.engine.begin() as connection:
+            connection.execute(text(undo)).close()
+
+    @compensable(undo=put_back)
+    def take_lamp() -> None:
+        shop.session.execute(text(call)).close()
+
+    with shop.engine.begin() as connection:
+        connection.execute(text("create table stock as select 5 as lamps"))
+    with suppress(SagaRolledBack, LookupError), sagas.transaction() as saga:
+        with shop.request("rollback"):
+            take_lamp()
+        raise LookupError
+
+    assert asyncio.run(ending(sagas, saga.report)) == state
+    with shop.engine.begin() as connection:
+        assert connection.scalar(text("select lamps from stock")) == lamps
+
+
 def test_an_undo_that_changes_no_row_still_runs_after_such_a_rollback(sagas: Countermand, shop: Shop) -> None:
     place = compensable(undo=shop.cancel_in_own_session)(shop.flush)
 
