@@ -28,7 +28,7 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, JsonValue, TypeAdapter
 from pydantic_core import to_json, to_jsonable_python
 
-from countermand.saga.model.serialization import EXACT_VALUE, load, well_formed, well_formed_texts
+from countermand.saga.model.serialization import EXACT_VALUE, REJECTED, load, well_formed, well_formed_texts
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 
 _SUBCLASS = "$class"
@@ -44,7 +44,11 @@ def dump_result(model: type[BaseModel], result: BaseModel) -> JsonObject:
     """Convert a result to JSON, from which ``load_result`` restores it. Raises ``ValueError`` if it has no JSON."""
     if not model.model_fields:
         # An untyped result has chosen its form already.
-        return _as_json(result.model_dump(mode="json", by_alias=False))
+        match getattr(result, EXACT_VALUE, None):
+            case [str(form), str(why)] if form == REJECTED:
+                raise ValueError(why)
+            case _:
+                return _as_json(result.model_dump(mode="json", by_alias=False))
     with suppress(ValueError):
         whole = _as_json(result.model_dump(mode="json", by_alias=False))
         if _subclass_of(model, result) is None and _fields_of(load(model, whole)) == _fields_of(result):

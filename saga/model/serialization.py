@@ -30,6 +30,9 @@ EXACT_VALUE = "$python"
 UNRECORDED: JsonObject = {EXACT_VALUE: None}
 """A placeholder for the result of a call that returned, if that result can't be stored in a payload."""
 
+REJECTED = "rejected"
+"""Begins the ``EXACT_VALUE`` of a result that is beyond the limits of a record. The reason follows."""
+
 _ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -39,6 +42,14 @@ MAX_INTEGER = 2**53 - 1
 
 MAX_DEPTH = 64
 """The maximum nesting of arrays and objects. pydantic, which reads Temporal's payloads, stops at 200."""
+
+MAX_DIGITS = 4_300
+"""The longest integer that Python and pydantic read from JSON."""
+
+_TOO_LONG = 10**MAX_DIGITS
+
+TOO_DEEP = f"it is nested deeper than {MAX_DEPTH} levels"
+TOO_MANY_DIGITS = f"an integer has more than {MAX_DIGITS:,} digits"
 
 _EXPONENT = 1e21
 """From here on, RFC 8785 writes numbers with an exponent; smaller ones without a fraction are read as integers."""
@@ -241,6 +252,21 @@ def violation(value: JsonValue, *, allows_large_numbers: bool = False) -> str | 
     return _violation(value, (), math.inf if allows_large_numbers else MAX_INTEGER)
 
 
+def depth_of(value: JsonValue) -> int:
+    """How many arrays and objects are nested in a value, including itself."""
+    depth = 0
+    level = [value]
+    while containers := [each for each in level if isinstance(each, (dict, list))]:
+        depth += 1
+        level = [item for each in containers for item in (each.values() if isinstance(each, dict) else each)]
+    return depth
+
+
+def has_too_many_digits(number: int) -> bool:
+    """Whether an integer could be written into a payload, but not be read from it."""
+    return abs(number) >= _TOO_LONG
+
+
 def well_formed(text: str) -> str:
     """The text with each lone surrogate, which UTF-8 can't encode, replaced by U+FFFD."""
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
@@ -252,7 +278,7 @@ def well_formed_texts(value: JsonValue, levels: int = MAX_DEPTH) -> JsonValue:
         case str():
             return value if _is_well_formed(value) else well_formed(value)
         case dict() | list() if levels == 0:
-            raise ValueError(f"it is nested deeper than {MAX_DEPTH} levels")
+            raise ValueError(TOO_DEEP)
         case dict():
             return {str(well_formed_texts(name)): well_formed_texts(item, levels - 1) for name, item in value.items()}
         case list():
@@ -326,7 +352,7 @@ def _why_invalid(value: JsonValue, depth: int, max_integer: float) -> str | None
         case str() if not _is_well_formed(value):
             return f"{value[:_MAX_SHOWN]!a} contains a lone surrogate, which is not valid in JSON"
         case dict() | list() if depth >= MAX_DEPTH:
-            return f"it is nested deeper than {MAX_DEPTH} levels"
+            return TOO_DEEP
         case _:
             return None
 
@@ -337,6 +363,8 @@ def _why_invalid_number(value: float, max_integer: float) -> str | None:
     is_read_as_integer = isinstance(value, int) or abs(value) < _EXPONENT
     if is_read_as_integer and abs(value) > max_integer:
         return f"{_shown_number(value)} is beyond 2^53-1, the largest integer that JSON represents exactly"
+    if isinstance(value, int) and has_too_many_digits(value):
+        return TOO_MANY_DIGITS
     return None
 
 

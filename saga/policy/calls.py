@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal, Self
 
 from pydantic import BaseModel, ValidationError
+from temporalio import workflow
 
 from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import SagaStep
@@ -14,12 +15,15 @@ from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import find_idempotency_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.serialization import dump_args, load
+from countermand.saga.model.serialization import depth_of, dump_args, load
 from countermand.saga.model.sizes import json_bytes, over_limit
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import FrozenModel, JsonObject, RecordedContext
 
 _MAX_PROBLEMS_SHOWN = 8
+
+_MAX_ARGUMENT_DEPTH = 160
+"""pydantic reads 200 levels, and the payloads and records that carry the arguments need some of those."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +146,9 @@ def stored_arguments(args: BaseModel, max_bytes: int | None = None) -> JsonObjec
         stored = dump_args(args)
     if max_bytes is not None and (why := over_limit("arguments", json_bytes(stored), max_bytes)):
         raise PolicyRefused("schema", why)
+    is_too_deep = depth_of(stored) > _MAX_ARGUMENT_DEPTH
+    if is_too_deep and (not workflow.in_workflow() or workflow.patched("arguments have a maximum depth")):
+        raise PolicyRefused("schema", f"its arguments are nested deeper than {_MAX_ARGUMENT_DEPTH} levels")
     with _refusing_errors_of(model):
         # Without ``iter``, ``dict`` would take a model that has a field named ``keys`` for a mapping.
         loaded = dict(iter(load(model, stored)))

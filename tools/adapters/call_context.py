@@ -83,7 +83,12 @@ class CapturedCallContext:
 
         Nothing shows whether a generator or a cursor has moved on since, so an undo never gets one.
         """
-        self._held = None if holds_iterator(result) else _CapturedResult(result, as_json(result))
+        try:
+            may_be_used_up = holds_iterator(result)
+        except RecursionError:
+            # No record can hold such a result. Its call fails, so only the undo gets it.
+            may_be_used_up = False
+        self._held = None if may_be_used_up else _CapturedResult(result, as_json(result))
 
     def drop_result(self) -> None:
         """Let the undo get the call's record instead, since the object may not describe the effect."""

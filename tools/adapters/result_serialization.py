@@ -8,9 +8,11 @@ without a return annotation, that gives::
     {"id": 7}            {"id": 7}                (absent: the JSON is exact)
     (7, "ann")           {"result": [7, "ann"]}   ["literal", "(7, 'ann')"]
     Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
+    (7, Decimal("1"))    {"result": [7, "1"]}     ["tagged", <see ``tagged_json.py``>, <its classes>...]
     an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
     an open connection   its text                 None: only the process that has the object can undo the call
     a cursor             its text                 None: no undo gets it, since the caller may have used it up
+    a dict in itself     nothing                ["rejected", <why>]: the call fails, and is undone
     (it was lost)        what a probe has found   ["found", ""]
 
 With an annotation such as ``-> Decimal`` or ``-> tuple[int, str]``, pydantic rebuilds the exact value from the JSON
@@ -18,9 +20,9 @@ alone, and ``EXACT_VALUE`` is absent.
 """
 
 import ast
-import base64
 import dataclasses
 import json
+import reprlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,17 +32,36 @@ from typing import Any, TypeGuard, cast, get_origin, get_type_hints, override
 
 from langchain_core.documents import Document
 from langchain_core.load import Serializable
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langchain_core.messages import (
+    AIMessage,
+    AIMessageChunk,
+    BaseMessage,
+    ChatMessage,
+    FunctionMessage,
+    HumanMessage,
+    RemoveMessage,
+    SystemMessage,
+    ToolMessage,
+)
 from langgraph.types import Command, Send
 from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 from typing_extensions import is_typeddict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
-from countermand.saga.model.serialization import EXACT_VALUE, difference
+from countermand.saga.model.serialization import (
+    EXACT_VALUE,
+    MAX_DEPTH,
+    REJECTED,
+    TOO_DEEP,
+    TOO_MANY_DIGITS,
+    difference,
+    has_too_many_digits,
+    well_formed_texts,
+)
 from countermand.saga.model.types import JsonObject
+from countermand.tools.adapters.tagged_json import SCALARS, dump_tagged, load_tagged, name_of, pack, unpack
 from countermand.tools.call import Call
 from countermand.tools.results import ResultSerializer, has_fields_as_dict
 from countermand.tools.type_hints import hints_in
@@ -50,9 +71,8 @@ _WRAPPED = "result"
 
 # The formats of ``EXACT_VALUE``.
 _LITERAL = "literal"
-_SCALARS = frozenset({str, int, float, bool, NoneType})
-
 _PACKED = "msgpack"
+_TAGGED = "tagged"
 _CONVERTED = "converted"
 _FOUND = "found"
 
@@ -60,7 +80,8 @@ _RESULT_LOST = for_developer(
     "the call has had its effect, but its result was lost", "let probe= return it, or result= for a restorable tool"
 )
 
-_ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
+_MESSAGES = (AIMessage, AIMessageChunk, ChatMessage, FunctionMessage, HumanMessage, SystemMessage, ToolMessage)
+_ALWAYS_RESTORED = (*_MESSAGES, Command, Document, RemoveMessage, Send)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
 
 
@@ -99,7 +120,7 @@ class AnyResultSerializer(ResultSerializer):
         self._annotation = annotation
 
         # These are the only classes that a recorded value may instantiate.
-        self._classes = {_name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
+        self._classes = {name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
 
         # If pydantic does not know the annotation's type, the JSON is read as plain values.
         self._adapter: TypeAdapter[Any] = TypeAdapter(Any)
@@ -108,14 +129,16 @@ class AnyResultSerializer(ResultSerializer):
 
     @override
     def record(self, value: object) -> BaseModel:
-        """Record a value in the first form that is exact: JSON, a literal, LangGraph's format; or else converted.
+        """Record a value in the first form that is exact: JSON, a literal, an encoding; or else converted.
 
         The effect has happened, so no error of a validator, a comparison or a conversion may lose its record.
         """
         if isinstance(value, UntypedResult):
             # The value is a record already.
             return value
-        fields = _as_fields(as_json(value))
+        if why := beyond_limits(value):
+            return UntypedResult.model_validate({EXACT_VALUE: [REJECTED, why]})
+        fields = _as_fields(_readable(value))
 
         with suppress(Exception):
             restored = self._from_json(fields)
@@ -123,12 +146,10 @@ class AnyResultSerializer(ResultSerializer):
             if is_json_exact:
                 return UntypedResult.model_validate(fields)
 
-        packed = self._packed(value)
-        # A literal is preferred, because LangGraph's format turns tuples, such as rows, into lists.
-        exact = _as_literal(value) or packed
+        exact = _as_literal(value) or self._encoded(value)
         if exact is None:
             with suppress(Exception):
-                fields = _as_fields(json.loads(to_json(_without_iterators(value), fallback=_converted)))
+                fields = _as_fields(_readable(to_jsonable_python(_without_iterators(value), fallback=_converted)))
                 exact = [_CONVERTED, ""]
         return UntypedResult.model_validate({**fields, EXACT_VALUE: exact})
 
@@ -149,16 +170,28 @@ class AnyResultSerializer(ResultSerializer):
                     return call.with_result(found)
         return super().add_to(call, recorded)
 
-    def _packed(self, value: object) -> list[str] | None:
-        """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""
-        try:
-            # LangGraph has other formats for bare bytes and None. In a list, every value is packed in the same way.
-            _, packed = JsonPlusSerializer().dumps_typed([value])
-            classes = {_name_of(returned): returned for returned in _classes_in(value)}
-        except TypeError, ValueError:
+    def _encoded(self, value: object) -> list[str] | None:
+        """Encode a value with its classes, and allow those from now on. None if no format can hold it.
+
+        LangGraph's format is preferred if it gives an equal value, since workers of earlier releases read it too.
+        """
+        classes = {name_of(returned): returned for returned in _classes_in(value)}
+        allowed = self._classes | classes
+        exact = None
+        is_equal = False
+        with suppress(Exception):
+            exact = [_PACKED, pack(value)]
+            is_equal = bool(unpack(exact[1], allowed) == value)
+        if not is_equal:
+            with suppress(Exception):
+                tagged = dump_tagged(value)
+                # A class may refuse its own fields, or compute others from them.
+                _require_unchanged(_as_fields(_readable(value)), load_tagged(tagged, allowed))
+                exact = [_TAGGED, tagged]
+        if exact is None:
             return None
         self._classes = self._classes | classes
-        return [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
+        return [*exact, *sorted(classes)]
 
     @override
     def restore(self, recorded: BaseModel) -> object:
@@ -178,25 +211,31 @@ class AnyResultSerializer(ResultSerializer):
             if self._annotation in (None, NoneType):
                 return None
             raise ToolRefused(_RESULT_LOST)
+        if kind == REJECTED:
+            raise ToolRefused(f"the call's result could not be recorded: {encoded}")
         if kind == _CONVERTED:
             return as_plain(recorded)
         if kind == _LITERAL:
             return ast.literal_eval(encoded)
 
-        value = self._unpacked(encoded, class_names)
+        value = self._decoded(kind, encoded, class_names)
         if class_names:
             # A class may have changed since the value was recorded.
             return _require_unchanged(fields, value)
         return value
 
-    def _unpacked(self, encoded: str, class_names: Iterable[str]) -> object:
-        """Decode a value from LangGraph's format, which may instantiate only the classes that this tool allows."""
+    def _decoded(self, kind: str, encoded: str, class_names: Iterable[str]) -> object:
+        """Decode a value, which may instantiate only the classes that this tool allows."""
         if unknown := set(class_names) - self._classes.keys():
             # An undo is retried: the process that made the call, or a later deployment, may know the class.
             raise ToolUnavailable(f"the call's result contains a {min(unknown)}: add it to the tool's return type")
-        serializer = JsonPlusSerializer(allowed_msgpack_modules=[*self._classes.values()])
-        (value,) = serializer.loads_typed((_PACKED, base64.b64decode(encoded)))
-        return value
+        if kind != _TAGGED:
+            return unpack(encoded, self._classes)
+        try:
+            return load_tagged(encoded, self._classes)
+        except (LookupError, TypeError, ValidationError) as error:
+            # A class has changed since the value was recorded.
+            raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
 
     def _from_json(self, fields: JsonObject) -> object:
         """Rebuild a value from its recorded fields alone, as the return annotation describes it."""
@@ -233,6 +272,25 @@ def _as_literal(value: object) -> list[str] | None:
     return None
 
 
+def beyond_limits(value: object, levels: int = MAX_DEPTH, *, converts: bool = True) -> str | None:
+    """Why no record can hold a value's data; None if one can. A value that contains itself is nested too deeply.
+
+    ``converts`` is False within the data of an SDK's object, whose own objects may refer back to it.
+    """
+    if isinstance(value, int):
+        return TOO_MANY_DIGITS if has_too_many_digits(value) else None
+    if type(value) in SCALARS:
+        return None
+    # The parts of a model are pairs of a name and a value, which would count as a level.
+    parts = [part for _name, part in value] if isinstance(value, BaseModel) else parts_of(value)
+    if not parts and converts:
+        with suppress(Exception):
+            return beyond_limits(_converted(value), levels, converts=False)
+    if parts and levels == 0:
+        return TOO_DEEP
+    return next(filter(None, (beyond_limits(part, levels - 1, converts=converts) for part in parts)), None)
+
+
 def _converted(value: object) -> object:
     """Return the data of an SDK's object or of a NumPy value. Raises ``TypeError`` for any other object."""
     convertible: Any = value
@@ -265,16 +323,12 @@ def _require_unchanged(fields: JsonObject, restored: object) -> object:
     If a deployment has renamed a field of the result's class, the undo could silently get that field's default.
     """
     stored = _unwrapped(fields)
-    read = as_json(restored)
+    read = _readable(restored)
     # The first comparison finds a field that is lost, and the second a value that has changed.
     changed = difference(stored, read, values=False) or difference(stored, read, values=True)
     if changed:
         raise ToolRefused(f"the call's result can't be read: {changed}")
     return restored
-
-
-def _name_of(known: type) -> str:
-    return f"{known.__module__}.{known.__name__}"
 
 
 def _declared_classes(annotation: object) -> set[type]:
@@ -310,9 +364,14 @@ def _classes_in(value: object) -> Iterator[type]:
         yield from _classes_in(part)
 
 
+def holds_message(value: object) -> bool:
+    """Whether a value is one of LangChain's messages, or contains one."""
+    return any(issubclass(kind, BaseMessage) for kind in _classes_in(value))
+
+
 def parts_of(value: object) -> Iterable[object]:
     """The values within a container, a model or a dataclass."""
-    if type(value) in _SCALARS:
+    if type(value) in SCALARS:
         # Most values are, and the tests below are slow.
         return ()
     if isinstance(value, Mapping):
@@ -327,7 +386,7 @@ def parts_of(value: object) -> Iterable[object]:
 
 def holds_iterator(value: object) -> bool:
     """Whether a value has a generator, a cursor or an open file in it, which pydantic would read to its end."""
-    if type(value) in _SCALARS:
+    if type(value) in SCALARS:
         return False
     return isinstance(value, Iterator) or any(map(holds_iterator, parts_of(value)))
 
@@ -354,6 +413,33 @@ def as_json(value: object) -> JsonValue:
             if not isinstance(value, dict):
                 return ascii(value)
             return {str(name): as_json(inner) for name, inner in cast("dict[object, object]", value).items()}
-        return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
+        encoded = to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings")
+        return json.loads(encoded)
     except ValueError, RecursionError:
-        return ascii(cast("object", value))
+        return _as_text(cast("object", value))
+
+
+def _as_text(value: object) -> str:
+    try:
+        return ascii(value)
+    except ValueError, RecursionError:
+        # Python refuses to write a value that is too deep, or an integer that is too long.
+        return reprlib.repr(value)
+
+
+def as_data(value: object) -> JsonValue:
+    """Like ``as_json``, but a value keeps its structure even if a text in it ends in half an emoji."""
+    plain = as_json(value)
+    if isinstance(plain, str) and not holds_iterator(value):
+        with suppress(ValueError):
+            return to_jsonable_python(value, fallback=str, bytes_mode="base64")
+    return plain
+
+
+def _readable(value: object) -> JsonValue:
+    """A value as its record shows it. No payload can hold half an emoji, which only the exact form keeps."""
+    plain = as_data(value)
+    with suppress(ValueError):
+        return well_formed_texts(plain)
+    # It is too deep for a payload, which is refused later.
+    return plain
