@@ -37,16 +37,27 @@ from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.idempotency.requests import IdempotentRequest, check_key
 from countermand.saga.model.errors import AnswerConflict, CountermandError, ToolError
 from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.lossy_results import dump_result
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.types import JsonObject, Principal
-from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_json, as_plain
+from countermand.tools.adapters.result_serialization import (
+    AnyResultSerializer,
+    UntypedResult,
+    as_data,
+    as_plain,
+    beyond_limits,
+    holds_message,
+)
 
 _MAX_BYTES = 250_000
 """The largest result that is kept. A result travels with the commit, and is written into the saga's record."""
 
 _INTERRUPTS = "__interrupt__"
 """The entry of a kept state that has the run's interrupts. LangGraph allows no field of that name."""
+
+_NOT_KEPT: JsonObject = {"state": None}
+"""Stands for a result that would not come back whole. Unlike an empty answer, it shows that the run has returned."""
 
 _HIDDEN = "**********"
 """How pydantic shows the value of a secret."""
@@ -265,8 +276,8 @@ class RequestDeduplicator:
     async def result_of(self, first: OriginalRequestOutcome, caller: WaitingCaller) -> FinalRunOutput:
         """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
         recorded = None
-        if first.answer:
-            kept = await caller.call(self._start.results.restored, None, first.answer, self._thread_id)
+        kept = await caller.call(self._start.results.restored, None, first.answer, self._thread_id)
+        if kept is not None:
             interrupts = tuple(Interrupt(**interrupt) for interrupt in kept.pop(_INTERRUPTS, ()))
             recorded = FinalRunOutput(kept, interrupts)
         # A recorded question has its secrets masked, such as the token of a link. The thread may still have it whole.
@@ -361,32 +372,51 @@ class RunResultSerializer:
         self._results: dict[str, AnyResultSerializer] = {}
 
     def kept(self, state: dict[str, Any], thread: str | None) -> JsonObject:
-        """A state without its secrets, and without its oldest messages if it is large; empty if it is too large."""
-        state = {name: _without_secrets(value, name) for name, value in state.items()}
-        while True:
-            kept = {name: self._of(name).record(value).model_dump(mode="json") for name, value in state.items()}
-            if json_bytes({**kept}) <= _MAX_BYTES:
-                return {"state": {**kept}, "thread": thread}
-            messages = state.get("messages")
-            if not isinstance(messages, list) or len(messages) <= 1:
-                return {}
-            state["messages"] = messages[len(messages) // 2 :]
+        """A whole state without its secrets; ``_NOT_KEPT`` if it is too large, or its messages would change."""
+        if any(map(beyond_limits, state.values())):
+            return _NOT_KEPT
+        kept: JsonObject = {}
+        with_messages: list[JsonValue] = []
+        try:
+            for name, value in state.items():
+                masked = _without_secrets(value, name)
+                recorded = self._of(name).record(masked)
+                kept[name] = dump_result(UntypedResult, recorded)
+                if name == "messages" or holds_message(value):
+                    with_messages.append(name)
+                    if self._of(name).restore(recorded) != masked:
+                        return _NOT_KEPT
+        except ToolError, ValueError:
+            return _NOT_KEPT
+        if json_bytes(kept) > _MAX_BYTES:
+            return _NOT_KEPT
+        return {"state": kept, "thread": thread, "with_messages": with_messages}
 
-    def restored(self, answer: JsonObject, thread: str | None) -> dict[str, Any]:
-        """The state that was ``kept``. Another thread does not get the earlier turns of the first one."""
-        kept: Any = answer["state"]
-        state = {name: self._restored(name, UntypedResult.model_validate(value)) for name, value in kept.items()}
+    def restored(self, answer: JsonObject, thread: str | None) -> dict[str, Any] | None:
+        """The state that was ``kept``; None if there is none, or if this process can't restore its messages.
+
+        Another thread does not get the earlier turns of the first one.
+        """
+        kept: Any = answer.get("state")
+        if kept is None:
+            return None
+        # Releases before 0.8 have not listed them.
+        with_messages: Any = answer.get("with_messages", ["messages"])
+        state: dict[str, Any] = {}
+        for name, value in kept.items():
+            recorded = UntypedResult.model_validate(value)
+            try:
+                state[name] = self._of(name).restore(recorded)
+            except ToolError:
+                # Its class has changed, or is neither declared in the state nor was returned in this process.
+                if name in with_messages:
+                    return None
+                state[name] = as_plain(recorded)
+
         messages = state.get("messages")
         if thread != answer["thread"] and isinstance(messages, list):
             state["messages"] = messages[last_turn(messages) :]
         return state
-
-    def _restored(self, name: str, recorded: UntypedResult) -> object:
-        try:
-            return self._of(name).restore(recorded)
-        except ToolError:
-            # Its class has changed, or is neither declared in the state nor was returned in this process.
-            return as_plain(recorded)
 
     def _of(self, name: str) -> AnyResultSerializer:
         """Return the converter for a field of the state, which knows the classes that the field is declared with."""
@@ -400,9 +430,16 @@ def _without_secrets(value: object, name: str) -> object:
     """Mask the secrets in a field of the state. A value without any is returned as it is, and so keeps its class."""
     if isinstance(value, list):
         return [_without_secrets(item, name) for item in value]
-    plain: Any = as_json(message_to_dict(value) if isinstance(value, BaseMessage) else value)
+    if type(value) is dict:
+        # A secret in one field must not turn the messages in another into plain data.
+        return {field: _without_secrets(item, str(field)) for field, item in value.items()}
+    plain: Any = as_data(message_to_dict(value) if isinstance(value, BaseMessage) else value)
     masked: Any = masked_json(plain, name)
     # Pydantic has hidden a ``SecretStr`` in ``plain`` already, but ``value`` still has the secret.
     if masked == plain and _HIDDEN not in str(plain):
         return value
-    return messages_from_dict([masked])[0] if isinstance(value, BaseMessage) else masked
+    if not isinstance(value, BaseMessage):
+        return masked
+    if not isinstance(masked, dict):
+        raise ValueError("a message has a secret, and no JSON in which to mask it")  # noqa: TRY004 - no wrong argument
+    return messages_from_dict([masked])[0]

@@ -55,7 +55,7 @@ class OriginalRequestOutcome:
     Attributes:
         key: The request's idempotency key.
         report: The report of the first delivery's saga; None if it had no saga.
-        answer: What the first delivery's run has returned; empty if that was not kept.
+        answer: What the first delivery's run has returned; empty if it has not returned, or was a block.
         steps: The first delivery's calls that the repeat has not asked for yet.
         refusals: Those of its block's calls that were refused, by their identities. Release 0.6 has stored none.
         may_be_accepted: Whether an operator may have committed the saga, after its run had stopped halfway.

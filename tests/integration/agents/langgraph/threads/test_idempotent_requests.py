@@ -227,13 +227,6 @@ def test_a_result_keeps_its_classes_and_loses_its_secrets(sagas: Countermand, de
     assert sagas.wrap(desk.agent(middleware=[answer])).invoke(request, config)["structured_response"].number == 7
 
 
-def test_a_large_result_keeps_its_last_messages(sagas: Countermand, desk: Desk) -> None:
-    agent, config = sagas.wrap(desk.agent("book:a")), keyed()
-    request: Any = {"messages": ["word " * 60_000, "go"]}
-    first = agent.invoke(request, config)
-    assert (agent.invoke(request, config)["messages"], desk.made) == (first["messages"][2:], ["a"])
-
-
 def test_an_entrypoint_is_run_once(sagas: Countermand, desk: Desk) -> None:
     @entrypoint()
     def order(what: str) -> tuple[str, int]:
