@@ -91,7 +91,9 @@ class OriginalRequestOutcome:
         self.steps.remove(step)
         if step.outcome is CallOutcome.DONE:
             return SagaReply(result=step.result)
-        return SagaReply(error=step.message or "refused")
+        # A presumed refusal has no result, and its undo was only a precaution.
+        was_undone = step.result is not None and step.report(may_be_running=False).was_undone
+        return SagaReply(error=step.message or "refused", was_undone=was_undone)
 
     def error_if_partly_repeated(self) -> IdempotencyError | None:
         """Return an error if the repeat has made some of the first request's calls, but not all.

@@ -130,6 +130,19 @@ def test_a_resumed_node_reads_it_again_and_the_customer_is_told_at_the_end(sagas
     assert (paused["messages"][-1].text, reply.count(UNDONE)) == ("go", 1)
 
 
+def test_a_model_in_a_repeated_block_reads_it_again(sagas):
+    agency = Agency(optional=True)
+    key = uuid.uuid4().hex
+    read: list[str] = []
+
+    for _delivery in range(2):
+        with sagas.transaction(idempotency_key=key):
+            read.append(sagas.wrap(agency.agent("Porto")).invoke(GO)["messages"][2].text)
+
+    assert (agency.requests, agency.booked) == (["Porto"], [])
+    assert [FOR_MODEL in text for text in read] == [True, True]
+
+
 # The customer.
 
 
