@@ -108,19 +108,16 @@ class OutcomeClassifier:
         options = self.options
         if self.effect is EffectKind.READ or options.get("success"):
             return Evidence.DECLARATION
-        has_probe = options.get("probe") is not None
-        has_exact_lookup = "read" in options or (has_probe and options.get("probe_by") in {"key", "reference"})
+        has_lookup = "read" in options or options.get("probe") is not None
+        is_exact = "read" in options or options.get("probe_by") in {"key", "reference"}
+        is_instant = has_lookup and options.get("lands_within") == 0
         if self.returns_nothing:
-            # There is no answer to misread, so only a lookup that needs no waiting is worth its time.
-            return Evidence.BOTH if has_exact_lookup and options.get("lands_within") == 0 else Evidence.DECLARATION
-        if self.declares_failures:
-            return Evidence.BOTH if has_exact_lookup else Evidence.DECLARATION
-        return Evidence.LOOKUP if has_exact_lookup or has_probe else Evidence.NONE
-
-    @property
-    def declares_failures(self) -> bool:
-        """Whether the tool's author has named all its failures. Nobody can for a server that others have written."""
-        return self.options.get("refusals") is not None and not self.is_mcp
+            # There is no answer to misread, so a lookup is worth its time only if it can show a refusal.
+            return Evidence.BOTH if is_exact and is_instant else Evidence.DECLARATION
+        # Nobody can name all failures of a server that others have written.
+        if options.get("refusals") is not None and not self.is_mcp:
+            return Evidence.BOTH if is_exact or is_instant else Evidence.DECLARATION
+        return Evidence.LOOKUP if has_lookup else Evidence.NONE
 
     def check_result(self, call: Call) -> None:
         """Raise the ``ToolError`` that a call's result means, if the declaration or a guess finds a failure in it."""

@@ -143,9 +143,11 @@ class CallLookup:
 
     @property
     def _can_outwait_lag(self) -> bool:
-        """Whether the activity can wait until an exact lookup has to show the effect."""
+        """Whether the activity can wait until the lookup has to show the effect."""
         tool = self.tool
-        return tool.has_exact_lookup and tool.visible_within <= min(SHORT_WAIT, tool.timeout / 2)
+        # If this process died meanwhile, the answer would be lost, and an empty probe by values would cause a resend.
+        longest_wait = min(SHORT_WAIT, tool.timeout / 2) if tool.has_exact_lookup else timedelta()
+        return tool.visible_within <= longest_wait
 
     @property
     def _first_look(self) -> StepContext:
@@ -158,11 +160,16 @@ class CallLookup:
         return ToolRefused(answer or "nothing has changed")
 
     def _result_for_undo(self, answer: JsonObject, record: JsonObject | None) -> JsonObject:
-        """The answer if it has all that the probe's record has, and else that record.
+        """The answer if it describes the effect that the probe has found, and else the probe's record.
 
         The tool may have caught a timeout. Its undo must not take the 30 of "Gave up after 30" for an id.
         """
-        if record is None or all(answer.get(name) == value for name, value in known_fields(record).items()):
+        if record is None:
+            return answer
+        fields = known_fields(record)
+        shared = [value for name, value in fields.items() if answer.get(name) == value]
+        # An error may echo the arguments too. Only the provider's answer has its other values, such as the id.
+        if len(shared) == len(fields) or any(value not in self.args.values() for value in shared):
             return answer
         self.tool.overrule_answer(is_refusal=False)
         return record
@@ -190,8 +197,7 @@ class CallLookup:
             async with run_attempt(self.pipeline, request):
                 return await _with_retries(partial(_sighting_of, tool, load(tool.args, self.args)), call)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
-            why = as_one_line(error)
-            log_for_saga(f"the object of {tool.name} can't be read after its call: {why}; check {operation}=")
+            log_for_saga(f"{tool.name} can't be looked up after its call: {as_one_line(error)}; check {operation}=")
             return _Sighting(ProbeAnswer.UNKNOWN)
 
 

@@ -21,7 +21,7 @@ class Evidence(Enum):
     Attributes:
         DECLARATION: Its author's word: ``success=``, ``refusals=`` or ``-> None``.
         LOOKUP: Its probe, or the ``read`` of a restorable tool.
-        BOTH: Its author has named only its failures, and an exact lookup may show that this call is another.
+        BOTH: Its author has named only its failures, and its lookup may show that this call is another.
         NONE: Nothing does, so the tool is rejected.
     """
 
