@@ -164,7 +164,7 @@ class SagaLedger:
     def release_finished(self) -> None:
         """Release the locks that no undo needs any more."""
         is_lasting = self.state in LASTING
-        self.locks.release(step for step in self.steps if is_lasting or step.stays_unclear or not step.is_residual)
+        self.locks.release(step for step in self.steps if is_lasting or not step.is_residual)
         for step in self.steps:
             self.locks.release_probe_lock(step)
 

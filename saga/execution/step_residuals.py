@@ -29,7 +29,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
     name = step.tool.name
     undo = step.tool.undo_name
     error = as_one_line(step.undo.error)
-    answer = f". It returned {step.forward.answer!r}" if step.has_doubtful_answer else ""
+    answer = f". It answered {step.forward.answer!r}" if step.has_doubtful_answer else ""
     is_being_undone = step.undo.status is CompensationStatus.PENDING
     if step.in_doubt:
         status = ResidualStatus.IN_DOUBT

@@ -183,9 +183,9 @@ class StepRunner:
             if step.forward.failure is not None:
                 # If the workflow was reset to a task during the call, the new run's activity has refused it.
                 await recall_call(self._ledger, step, "end")
-        # Only a tool that raises ``AtLeastPartlyDone`` produces this kind of failure.
+        # Only ``AtLeastPartlyDone`` produces this kind of failure.
         if step.forward.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
-            await self._undo_known_part(step)
+            await self._undo_known_part(step, step.forward.failure)
 
         if step.polling is not None:
             # A pending call may take days, and must not hold up the saga's other calls.
@@ -201,7 +201,7 @@ class StepRunner:
         if step.forward.failure and not step.scheduling.stopped_by_rollback:
             await self._apply_failure_policy(step, step.forward.failure)
 
-    async def _undo_known_part(self, step: SagaStep) -> None:
+    async def _undo_known_part(self, step: SagaStep, failure: RollbackCause) -> None:
         """Undo the part of a failed call that its result identifies, then treat the call as unanswered.
 
         Say a tool created two of three servers, and got no response for the third. Its result names the two, which
@@ -214,6 +214,10 @@ class StepRunner:
                 await undo_step(self._ledger, step)
                 step.undo.has_removed_part = step.was_undone and workflow.patched("a removed part is reported")
         finally:
+            may_remain = needs_result and step.forward.result is not None and not step.was_undone
+            if may_remain and workflow.patched("a part that may remain is an answer"):
+                # A probe by values looks for the whole effect, so it must not rule out this part.
+                step.forward.record_answer(failure.message)
             # From here on the step stands for the rest of the call, which has no result and has had no undo.
             step.forward.discard_partial_result()
             step.undo.reset()

@@ -179,7 +179,7 @@ class ForwardCallState:
     Attributes:
         activity: The latest activity of the call; None if none was scheduled.
         outcome: None while the call runs or is pending at its provider.
-        answer: What the tool has returned, in words, if nothing has confirmed that as a success.
+        answer: What the tool has answered, in words, if nothing has confirmed that as a success.
         succeeded_at: When the saga learned that the call has succeeded, if that is known.
         snapshot: What the saga read of the object that the call changes.
         completed_by: Who reported the outcome, for the audit log.
@@ -417,6 +417,7 @@ class UndoState:
         """Record that no undo is due or done."""
         self.status = CompensationStatus.NONE
         self.evidence = "returned"
+        self.unclear_answer = ""
         self.conflict = None
 
     def allow(self) -> None:

@@ -277,7 +277,7 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
         # The undo needs an operator, but the provider may still report that it has finished.
         wait.listen()
 
-    if step.leaves_no_effect:
+    if step.leaves_no_effect or step.stays_unclear:
         ledger.locks.release([step])
     if step.undo.status is not CompensationStatus.PENDING:
         step.undo.stop_retries()

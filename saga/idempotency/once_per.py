@@ -211,6 +211,7 @@ def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _
         return _RecordedAction("free")
     if step.compensation is CompensationStatus.PENDING:
         return _RecordedAction("undecided")
-    if step.outcome is CallOutcome.DONE and step.result is not None:
+    may_be_undone = step.compensation is CompensationStatus.UNCLEAR
+    if step.outcome is CallOutcome.DONE and step.result is not None and not may_be_undone:
         return _RecordedAction("done", step, step.ended or decided)
     return _RecordedAction("in_doubt")

@@ -19,6 +19,7 @@ from countermand import Countermand, compensable
 from countermand.saga.audit.keys import create_development_key
 from countermand.settings import Settings
 from countermand.testing.servers import new_namespace
+from tests.support.declarations import RAISES
 from tests.support.temporal.connection import simulated_host
 
 REAL_TEMPORAL = "TEST_REAL_TEMPORAL"
@@ -132,7 +133,7 @@ class Desk:
         self.made: list[str] = []
         self.cancelled: list[int] = []
 
-        @compensable(undo=lambda call: self.cancel(call.result), **options)
+        @compensable(undo=lambda call: self.cancel(call.result), **RAISES | options)
         def book(what: str) -> dict[str, int]:
             return self.reserve(what)
 
