@@ -2,6 +2,7 @@
 
 python -m tests.integration.simulation 0 100000 --keep seeds.jsonl
 python -m tests.integration.simulation 0 20000 --keep shop.jsonl --shop
+python -m tests.integration.simulation 0 5000 --keep answers.jsonl --answers
 
 Seeds that the file has are skipped, so a run can be stopped and resumed, and processes can share the file.
 """
@@ -17,6 +18,8 @@ import cyclopts
 
 from countermand import SagaState
 from countermand.saga.model.types import FrozenModel
+from tests.integration.simulation.answers.judge import Rejection
+from tests.integration.simulation.answers.run import simulate_answers
 from tests.integration.simulation.run import left_to_a_person, simulate
 from tests.integration.simulation.shop.run import simulate_shop
 from tests.integration.simulation.tools import kind_of
@@ -31,8 +34,10 @@ class Result(FrozenModel):
     violation: str = ""
 
 
-def _result(seed: int, *, shop: bool) -> Result:
+def _result(seed: int, *, shop: bool, answers: bool) -> Result:
     try:
+        if answers:
+            return _result_of_answers(seed)
         return _result_of_shop(seed) if shop else _result_of_plan(seed)
     except Exception as error:  # noqa: BLE001 - it is reported with its seed
         return Result(seed=seed, violation=repr(error)[:300])
@@ -52,20 +57,30 @@ def _result_of_shop(seed: int) -> Result:
     return Result(seed=seed, called=kind, needed_person=kind if needs_person else frozenset())
 
 
+def _result_of_answers(seed: int) -> Result:
+    outcome = simulate_answers(seed)
+    if isinstance(outcome, Rejection):
+        return Result(seed=seed, called=frozenset(["rejected"]))
+    kind = frozenset([f"lookup: {outcome.scenario.declaration.lookup}"])
+    needs_person = outcome.ending.final.state is SagaState.NEEDS_ATTENTION
+    return Result(seed=seed, called=kind, needed_person=kind if needs_person else frozenset())
+
+
 def _read(file: Path) -> dict[int, Result]:
     return {result.seed: result for result in map(Result.model_validate_json, file.read_text().splitlines())}
 
 
-def main(first: int, end: int, *, keep: Path, shop: bool = False) -> int:
+def main(first: int, end: int, *, keep: Path, shop: bool = False, answers: bool = False) -> int:
     """Simulate the seeds from FIRST to before END; the table covers all results in the file KEEP.
 
-    With SHOP, a seed has concurrent sagas with equal orders instead of one saga with many kinds of tools.
+    With SHOP, a seed has concurrent sagas with equal orders instead of one saga with many kinds of tools. With
+    ANSWERS, it has one saga whose provider reports its failures in its answers.
     """
     logging.disable()
     gc.freeze()
     with keep.open("a", buffering=1) as file, suppress(KeyboardInterrupt):
         for seed in sorted(set(range(first, end)) - _read(keep).keys()):
-            file.write(_result(seed, shop=shop).model_dump_json() + "\n")
+            file.write(_result(seed, shop=shop, answers=answers).model_dump_json() + "\n")
     results = _read(keep).values()
     called = Counter(kind for result in results for kind in result.called)
     needed = Counter(kind for result in results for kind in result.needed_person)

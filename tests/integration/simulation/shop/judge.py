@@ -3,6 +3,7 @@
 Each message begins with the kind of its violation, up to a colon.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -10,7 +11,7 @@ from typing import NamedTuple
 
 from countermand import SagaReport, SagaState
 from countermand.saga.recovery.saga_reader import SagaDetail
-from tests.integration.simulation.shop.provider import CLIENT_TIMEOUT, Caller, Row, Shop
+from tests.integration.simulation.shop.provider import CLIENT_TIMEOUT, STRANGER, Caller, Row, Shop
 from tests.integration.simulation.shop.scenario import (
     DECLINES,
     DEFAULT_DELAY,
@@ -33,6 +34,30 @@ class Ending(NamedTuple):
     final: SagaDetail
     objection: str
 
+    def __str__(self) -> str:
+        cause = self.final.cause and self.final.cause.message
+        residuals = [f"  step {left.step_no} {left.status}: {left.message}" for left in self.final.residuals]
+        return "\n".join([f"saga {self.no}: {self.returned.state}, then {self.final.state}: {cause}", *residuals])
+
+
+def check_effects_are_single(ledger: Sequence[Row]) -> None:
+    """No call has a row twice, and none has removed another's."""
+    copies = Counter((row.made_by, row.no) for row in ledger if row.is_in_effect and row.made_by != STRANGER)
+    for (caller, _), count in copies.items():
+        assert count == 1, f"a double effect: {caller}"
+    for row in ledger:
+        assert row.removed_by in {None, row.made_by}, f"undoes another call's effect: {row}"
+
+
+def check_rest_is_reported(ending: Ending, caller: Caller, rows: Sequence[Row]) -> None:
+    """A final report stays, and a saga that has not committed lists a call whose ``rows`` are in effect."""
+    if ending.returned.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
+        assert ending.final.state is ending.returned.state, f"a final report is taken back: {caller}"
+    if rows and ending.returned.state is not SagaState.COMMITTED:
+        assert ending.final.state is not SagaState.COMPENSATED, f"compensated, but still in effect: {caller}"
+        is_listed = any(left.step_no == caller.step for left in ending.final.residuals)
+        assert is_listed, f"an effect remains unreported: {caller}"
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -43,19 +68,11 @@ class Outcome:
     endings: Sequence[Ending]
 
     def __str__(self) -> str:
-        lines = [str(self.scenario), *self.shop.log]
-        for no, returned, final, _ in self.endings:
-            lines.append(f"saga {no}: {returned.state}, then {final.state}: {final.cause and final.cause.message}")
-            lines += [f"  step {left.step_no} {left.status}: {left.message}" for left in final.residuals]
-        return "\n".join(lines)
+        return "\n".join([str(self.scenario), *self.shop.log, *map(str, self.endings)])
 
     def check(self) -> None:
         """Every invariant holds."""
-        for caller in self.shop.requests:
-            rows = self._rows_of(caller)
-            assert len({row.no for row in rows}) == len(rows), f"a double effect: {caller}"
-        for row in self.shop.ledger:
-            assert row.removed_by in {None, row.made_by}, f"undoes another call's effect: {row}"
+        check_effects_are_single(self.shop.ledger)
         self._check_isolation()
         for ending in self.endings:
             for step_no in range(1, len(self.scenario.sagas[ending.no].orders) + 1):
@@ -78,8 +95,7 @@ class Outcome:
 
     def _check_step(self, ending: Ending, caller: Caller) -> None:
         rows = self._rows_of(caller)
-        if ending.returned.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
-            assert ending.final.state is ending.returned.state, f"a final report is taken back: {caller}"
+        check_rest_is_reported(ending, caller, rows)
         if ending.returned.state is SagaState.COMMITTED:
             result = next(step.result for step in ending.final.steps if step.no == caller.step)
             assert result, f"committed without a result in its history: {caller}"
@@ -87,10 +103,6 @@ class Outcome:
             assert makers == {caller}, f"commits with another call's effect: {caller} has {result}"
             expected = [result["id"]] * self.scenario.shop.rows
             assert [row.order for row in rows] == expected, f"committed without its whole effect: {caller}"
-        elif rows:
-            is_listed = any(left.step_no == caller.step for left in ending.final.residuals)
-            assert is_listed, f"an effect remains unreported: {caller}"
-            assert ending.final.state is not SagaState.COMPENSATED, f"compensated, but still in effect: {caller}"
 
     def _check_resends(self, ending: Ending) -> None:
         declared = self.scenario.declaration

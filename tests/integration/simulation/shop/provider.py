@@ -18,7 +18,9 @@ from tests.integration.simulation.shop.scenario import DECLINES, Fault, Scenario
 CLIENT_TIMEOUT = 5
 """Seconds after which the tool gives up a request."""
 
-_LATENCY = 0.02
+LATENCY = 0.02
+"""Seconds that a request without a fault takes."""
+
 _POST = httpx.Request("POST", "https://shop.test/orders")
 _GET = httpx.Request("GET", "https://shop.test/orders")
 
@@ -115,7 +117,7 @@ class Shop:
                 self._loop.call_later(fault.share * self._behaviour.retransmission, self._accept, caller, item, fault)
             case "forwarded" | "late" | "half" | "slow half":
                 self._accept(caller, item, fault)
-                await asyncio.sleep(_LATENCY)
+                await asyncio.sleep(LATENCY)
                 _fail(503 if fault.kind == "forwarded" else 504)
             case "answer lost" | "decline lost":
                 self._accept(caller, item, fault)
@@ -150,9 +152,9 @@ class Shop:
                 answer.set_result(receipt)
 
         is_prompt = fault.kind in {"none", "answer lost", "half", *DECLINES}
-        delay = _LATENCY if is_prompt else fault.share * self._behaviour.delay
+        delay = LATENCY if is_prompt else fault.share * self._behaviour.delay
         for no in range(1 if fault.kind == "half" else receipt.rows):
-            self._loop.call_later(_LATENCY if (fault.kind, no) == ("slow half", 0) else delay, land, no)
+            self._loop.call_later(LATENCY if (fault.kind, no) == ("slow half", 0) else delay, land, no)
         return answer
 
     async def look_up(self, caller: Caller, item: str, *, by_key: bool) -> list[Receipt]:
@@ -161,7 +163,7 @@ class Shop:
         fault = self._scenario.lookup_fault if begins <= self._loop.time() < ends else "none"
         if fault != "none":
             self._note(caller, f"looks up: {fault}")
-        await asyncio.sleep({"slow": 7, "hangs": 100}.get(fault, _LATENCY))
+        await asyncio.sleep({"slow": 7, "hangs": 100}.get(fault, LATENCY))
         if fault in {"503", "401"}:
             _fail(int(fault), _GET)
         shown = defaultdict[str, list[Row]](list)
@@ -178,7 +180,7 @@ class Shop:
         """Remove the rows that an order has by now, or else those with the caller's key. Returns whether it had any."""
         self._undos[caller] += 1
         failing = self._undos[caller] if self._undos[caller] <= self._scenario.undo_faults else 0
-        await asyncio.sleep(_LATENCY)
+        await asyncio.sleep(LATENCY)
         if failing == 1:
             if self._scenario.declaration.relies_on_locks:
                 late = 0.97 * (self._behaviour.retransmission + self._behaviour.delay)

@@ -7,6 +7,7 @@ from random import Random
 
 from countermand import SagaState
 from countermand.saga import SagaOptions
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.saga_reader import read_saga
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.faults import Faults
@@ -20,7 +21,7 @@ from tests.protocol.history import check_history
 from tests.support.plans import Plan, PlannedStep
 from tests.support.temporal.clock import VirtualTimeLoop
 
-_HEAL_FOR = timedelta(minutes=20)
+HEAL_FOR = timedelta(minutes=20)
 """Much longer than any outage here. The default would only add a day of retries."""
 
 _ENDS_WITHIN = 6 * 3600
@@ -87,11 +88,7 @@ async def _play(scenario: Scenario) -> Outcome:
 
     async def run(no: int, saga: Saga) -> Ending:
         await asyncio.sleep(saga.starts_at)
-        started = cluster.start_saga(f"{SAGA}{no}", _plan(saga, scenario), cancelled_after=saga.cancelled_after)
-        await asyncio.sleep(_ENDS_WITHIN)
-        returned = returned_report(started)
-        checked = await check_history(started.history.events, CONVERTER, tools)
-        return Ending(no, returned, await read_saga(cluster.client, returned.id), checked.message)
+        return await run_to_its_end(cluster, tools, no, _plan(saga, scenario), cancelled_after=saga.cancelled_after)
 
     try:
         endings = await asyncio.gather(*(run(no, saga) for no, saga in enumerate(scenario.sagas)))
@@ -100,12 +97,23 @@ async def _play(scenario: Scenario) -> Outcome:
     return Outcome(scenario, shop.get(), endings)
 
 
+async def run_to_its_end(
+    cluster: UnreliableCluster, tools: Toolset, no: int, plan: Plan, *, cancelled_after: float | None
+) -> Ending:
+    """Start the saga with this number, and read it once all its timers have run out."""
+    started = cluster.start_saga(f"{SAGA}{no}", plan, cancelled_after=cancelled_after)
+    await asyncio.sleep(_ENDS_WITHIN)
+    returned = returned_report(started)
+    checked = await check_history(started.history.events, CONVERTER, tools)
+    return Ending(no, returned, await read_saga(cluster.client, returned.id), checked.message)
+
+
 def _plan(saga: Saga, scenario: Scenario) -> Plan:
     orders = tuple(PlannedStep(tool="place_order", args={"item": order.item}) for order in saga.orders)
     steps = (orders,) if saga.parallel else orders
     options = SagaOptions(
         recovery_timeout=timedelta(seconds=scenario.deadline),
         retransmission_time=timedelta(seconds=scenario.shop.retransmission),
-        heal_for=_HEAL_FOR,
+        heal_for=HEAL_FOR,
     )
     return Plan(steps=(*steps, PlannedStep(tool="confirm")) if saga.fails else steps, options=options)

@@ -29,17 +29,21 @@ SAGA = "saga-"
 """A saga's id is this and its number."""
 
 
-def _caller(step: StepContext) -> Caller:
+def caller_of(step: StepContext) -> Caller:
     """It stands for the step's key, if the tool sends that."""
     return Caller(int(step.saga_id.removeprefix(SAGA)), step.step_no)
 
 
-async def place_order(item: str, idempotency_key: str) -> Receipt:
-    """Order an item."""
+def running_caller() -> Caller:
+    """The step whose tool is running."""
     # A parameter of type ``StepContext`` would make each declaration take longer than its sagas.
     info = activity.info()
-    caller = Caller(int(str(info.workflow_id).removeprefix(SAGA)), int(info.activity_id.removeprefix(STEP)))
-    return await shop.get().place(caller, item, idempotency_key)
+    return Caller(int(str(info.workflow_id).removeprefix(SAGA)), int(info.activity_id.removeprefix(STEP)))
+
+
+async def place_order(item: str, idempotency_key: str) -> Receipt:
+    """Order an item."""
+    return await shop.get().place(running_caller(), item, idempotency_key)
 
 
 @read_only
@@ -49,15 +53,15 @@ async def confirm() -> str:
 
 
 async def _cancel(call: Call) -> UndoResult:
-    return UndoResult(effective=await shop.get().cancel(_caller(call.step), call.result.id))
+    return UndoResult(effective=await shop.get().cancel(caller_of(call.step), call.result.id))
 
 
 async def _cancel_by_key(call: Call) -> UndoResult:
-    return UndoResult(effective=await shop.get().cancel(_caller(call.step), None))
+    return UndoResult(effective=await shop.get().cancel(caller_of(call.step), None))
 
 
 async def _find(probe: str, rows: int, call: Call) -> object:
-    found = await shop.get().look_up(_caller(call.step), call.args["item"], by_key=probe == "key")
+    found = await shop.get().look_up(caller_of(call.step), call.args["item"], by_key=probe == "key")
     if probe == "matches":
         return Matches({order.id: order for order in found})
     if not found:
