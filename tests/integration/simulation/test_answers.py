@@ -13,6 +13,8 @@ from tests.integration.simulation.answers.scenario import Declaration, Order, Sc
 PARTS = 4
 """``make simulate`` runs them in parallel."""
 
+pytestmark = pytest.mark.smoke
+
 RAISES = Dialect("none")
 IN_DICTS = Tool(Dialect("dict"), RAISES)
 
@@ -83,3 +85,18 @@ def test_an_undo_that_comes_too_late_is_not_believed(declared, expected):
     scenario = Scenario(tool, replace(declared, success=True), (Order(undo="too late"),), fails=True)
 
     assert state(scenario) is expected
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(304, id="a lookup by key lags behind a partial order"),
+        pytest.param(530, id="a lookup by key lags behind a swallowed timeout"),
+        pytest.param(576, id="an undo by key returns False, and its probe finds the effect"),
+        pytest.param(1940, id="an undo by key returns False, and its probe can't find the effect"),
+        pytest.param(52, id="a lookup by values lags behind a success"),
+        pytest.param(282, id="a lookup by values lags behind an undo"),
+    ],
+)
+def test_a_seed_that_has_found_a_fault(seed):
+    simulate_answers(seed)
