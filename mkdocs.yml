@@ -100,6 +100,7 @@ nav:
       - docs/reference/requests.md
       - docs/reference/repeats.md
       - docs/reference/tools.md
+      - docs/reference/results.md
       - docs/reference/tool-kits.md
       - docs/reference/long-transactions.md
       - docs/reference/revocation.md

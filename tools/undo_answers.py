@@ -6,7 +6,8 @@ a text like "Cancelled". The first row that fits decides::
     the undo returns                                        it
     ``Failed`` or ``Pending``                               has failed, or is pending
     anything, and the tool declares ``undo_success``        is judged by that function
-    False, or what ``refusals`` matches, or an error        has failed; this guess can only stop a rollback
+    False, or what ``refusals`` matches                     has failed
+    what looks like an error, and there is no probe         has failed; this guess can only stop a rollback
     None, True, an ``UndoResult`` or an empty value         is believed
     a 2xx response, or another object of an SDK             is believed: an SDK raises its failures
     the result of a declared tool                           is believed: that tool's declaration has judged it
@@ -60,7 +61,9 @@ def judge_undo(classifier: OutcomeClassifier, call: Call, returned: object, *, e
     for response in responses:
         _check_no_failure(classifier, call, response, effect_is_known=effect_is_known)
     results = [each if isinstance(each, UndoResult) else UndoResult(effective=each is not False) for each in responses]
-    is_clear = is_judged_result(returned) or all(map(_is_believed, responses))
+    # After an answer, the call may well have had an effect. False may then mean "too late", and not "nothing to undo".
+    is_ambiguous = call.step.has_answered and any(response is False for response in responses)
+    is_clear = not is_ambiguous and (is_judged_result(returned) or all(map(_is_believed, responses)))
     return UndoOutput(
         # An empty collection says as little as None: it may be the lines that are left in a cart.
         effective=not results or any(result.effective for result in results),
@@ -85,8 +88,13 @@ def _check_no_failure(classifier: OutcomeClassifier, call: Call, response: objec
     failure = failure_in(response, echoed)
     if failure is None:
         return
-    names_effect = classifier.options.get("undo_by", "values") != "values"
-    if names_effect or is_response(response) or fault_in(response, call.args):
+    if is_response(response) or fault_in(response, call.args):
+        raise ToolUnavailable(f"the undo returned {failure}")
+    options = classifier.options
+    if options.get("probe") and options.get("probe_by") != "quantity" and not _is_believed(response):
+        # The answer is unclear, so the probe decides. "Error: not found" may be the answer to a repeated undo.
+        return
+    if options.get("undo_by", "values") != "values":
         raise ToolUnavailable(f"the undo returned {failure}")
     # It may be data that only looks like an error, and a second undo by values could remove an equal effect.
     advice = 'if it is a success, declare undo_success=; to have the undo repeated, raise, or declare undo_by="id"'

@@ -175,6 +175,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
         if call.for_undo:
             # Another account would take the key for a new one.
             await check_environment(call)
+        lookup.check_can_confirm()
         args = load(tool.args, step.args)
         try:
             output = await _attempt_call(outer, args, pipeline, is_repeat=step.repeated)

@@ -21,7 +21,7 @@ All this runs within the call's activity, and shares its rate slot, because the 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
@@ -38,9 +38,9 @@ from countermand.saga.execution.results import (
 from countermand.saga.execution.undo_verification import finds_effect
 from countermand.saga.model.activity_inputs import StepOutput
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.default_timeouts import FIRST_RETRY_PAUSE, PROBE_ATTEMPTS, SHORT_WAIT
+from countermand.saga.model.default_timeouts import FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import DoubtfulAnswer, FaultKind, ReturnedRefusal, ToolRefused, ToolUnavailable
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.serialization import load
 from countermand.saga.model.tool_options import Evidence
 from countermand.saga.model.tool_spec import ToolSpec
@@ -84,6 +84,13 @@ class CallLookup:
     pipeline: AttemptPipeline
     deadline: float
 
+    def check_can_confirm(self) -> None:
+        """Before the call, raise ``ToolRefused`` if its only evidence is a probe that can't tell it from others."""
+        baseline = self.call.baseline
+        if self.tool.evidence is Evidence.LOOKUP and baseline is not None and baseline.earlier is None:
+            advice = "its probe has failed, or finds an equal effect: declare success=, or let it return Matches"
+            raise ToolRefused(for_developer("not run, because nothing could confirm that it has worked", advice))
+
     async def confirm(self, result: JsonObject) -> StepOutput:
         """Decide about an answer in which the declaration has found no failure.
 
@@ -93,7 +100,7 @@ class CallLookup:
         """
         tool = self.tool
         is_declared = tool.evidence is not Evidence.LOOKUP
-        if tool.evidence is Evidence.DECLARATION or (is_declared and not self._can_outwait_lag):
+        if tool.evidence is Evidence.DECLARATION or (is_declared and not tool.can_outwait_lag):
             return StepOutput(result=result, snapshot=await self.read_object())
 
         seen = await self._look_while_it_may_lag()
@@ -114,7 +121,7 @@ class CallLookup:
         # An answer that quotes a timeout is left to forward recovery, because another attempt may succeed.
         if doubt.kind is not FaultKind.UNRECOGNIZED or not self.tool.looks_up_refusals:
             return
-        seen = await self._look(self.call)
+        seen = await self._look_while_it_may_lag()
         if seen.answer is ProbeAnswer.NOT_LANDED or (seen.snapshot and seen.snapshot.changed_nothing):
             raise self._refusal(doubt.answer) from doubt
 
@@ -142,14 +149,6 @@ class CallLookup:
         return (await self._look(self._first_look)).snapshot if self.tool.tracking else None
 
     @property
-    def _can_outwait_lag(self) -> bool:
-        """Whether the activity can wait until the lookup has to show the effect."""
-        tool = self.tool
-        # If this process died meanwhile, the answer would be lost, and an empty probe by values would cause a resend.
-        longest_wait = min(SHORT_WAIT, tool.timeout / 2) if tool.has_exact_lookup else timedelta()
-        return tool.visible_within <= longest_wait
-
-    @property
     def _first_look(self) -> StepContext:
         """The context of a lookup right after the effect. A later one has a higher ``attempt``."""
         # A provider may have replayed its response to a resent key. The lookup is then as late as one that is retried.
@@ -175,8 +174,9 @@ class CallLookup:
         return record
 
     async def _look_while_it_may_lag(self) -> _Sighting:
-        seen = await self._look(self._first_look)
-        lag = self.tool.visible_within if self._can_outwait_lag else timedelta()
+        first = await self._look(self._first_look)
+        seen = first
+        lag = self.tool.visible_within if self.tool.can_outwait_lag else timedelta()
         for pause in _LAG_BACKOFF.seconds(total=lag.total_seconds()):
             if seen.answer not in {ProbeAnswer.NOT_LANDED, ProbeAnswer.INCOMPLETE}:
                 break
@@ -185,7 +185,9 @@ class CallLookup:
             except asyncio.CancelledError:
                 return _Sighting(ProbeAnswer.UNKNOWN)
             seen = await self._look(self.call.model_copy(update={"attempt": self.call.attempt + 1}))
-        return seen
+        # If ``read`` has lagged, the value from before the call may be outdated too. Its undo has to know that.
+        has_lagged = first.snapshot is not None and first.snapshot.showed_no_change
+        return replace(seen, snapshot=first.snapshot) if has_lagged else seen
 
     async def _look(self, call: StepContext) -> _Sighting:
         """Look once, with retries after transient faults. No failure, not even a cancel, may lose the call's answer."""

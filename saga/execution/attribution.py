@@ -9,7 +9,8 @@ at a probe lock, and a call owns only what its probe did not show before it::
 If the lookup lags, B's baseline could lack order 2. So when A does not find its order, it leaves with the lock the time
 by which that order will show, and B waits until then.
 
-Without a usable baseline the call is still made. Its probe can then prove only that there is no effect at all.
+Without a usable baseline, the probe can prove only that there is no effect at all. The call is still made, unless that
+probe is its only evidence.
 """
 
 import asyncio

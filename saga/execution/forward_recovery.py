@@ -362,10 +362,6 @@ class ForwardRecovery:
         may_be_under_way = finding is ProbeFinding.CANNOT_TELL and self._tool.is_restorable and may_be_hidden
         if may_have_effect and may_be_under_way and workflow.patched("an update may be under way"):
             finding = ProbeFinding.UNAVAILABLE
-        # The probe can't rule out the effect of a call that has answered. But it may yet find one that lands late.
-        may_yet_show = self._step.has_doubtful_answer and self._tool.probes_by_values and may_be_hidden
-        if finding is ProbeFinding.CANNOT_TELL and may_yet_show:
-            finding = ProbeFinding.UNAVAILABLE
         is_found_bare = finding is ProbeFinding.EFFECT and self._step.forward.result is None and not self._step.polling
         evidence = RecoveryEvidence(
             finding=finding,
@@ -387,7 +383,10 @@ class ForwardRecovery:
             return ProbeFinding.UNAVAILABLE
         if probed.pending is not None:
             return ProbeFinding.EFFECT
-        if probed.too_early:
+        # A probe by values can't rule out the effect of a call that has answered. But it may find one that shows late.
+        is_unconfirmed = self._step.has_doubtful_answer and self._tool.probes_by_values
+        may_yet_show = is_unconfirmed and probed.answer is ProbeAnswer.UNKNOWN and workflow.now() < self._hidden_until
+        if probed.too_early or may_yet_show:
             return ProbeFinding.NOTHING
         return ProbeFinding.CANNOT_TELL if probed.failure else _FINDINGS[probed.answer]
 
@@ -643,7 +642,10 @@ class ForwardRecovery:
     async def _conclude(self, fault: _AttemptFault) -> None:
         """Record the outcome of a call that gets no further attempt."""
         step = self._step
-        if step.forward.has_unanswered_attempt and self._tool.probes_by_values and not self._tool.repeatable:
+        # A key only repeats an answer, so its resends may have ended long before the probe can confirm that.
+        awaits_probe = step.has_doubtful_answer and self._tool.probe is not None and self._tool.repeatable
+        needs_lock = self._tool.probes_by_values and not self._tool.repeatable
+        if step.forward.has_unanswered_attempt and (awaits_probe or needs_lock):
             await uninterrupted(self._outwait_lag())
         if not step.forward.has_unanswered_attempt:
             _record_no_effect(step, fault)

@@ -189,7 +189,7 @@ async def _undo_step(
             if must_ask:
                 await _raise_objection(tool, loaded, refusal)
             raise
-    output = clarified_by_probe(output, tool, loaded.call, is_recheck=step.check is not None)
+    output = clarified_by_probe(output, tool, step, answered=loaded.result is not None)
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 

@@ -27,7 +27,7 @@ from pydantic import BaseModel
 
 from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, may_be_later_effect, may_have_been_made_again
 from countermand.saga.execution.results import UnserializableResult, result_payload
-from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput, UndoRecheck
+from countermand.saga.model.activity_inputs import UndoEvidence, UndoInput, UndoOutput, UndoRecheck
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
@@ -180,16 +180,21 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
     return None
 
 
-def clarified_by_probe(undone: UndoOutput, tool: ToolSpec, call: StepContext, *, is_recheck: bool) -> UndoOutput:
-    """Drop an undo's unclear answer if the probe has verified the undo.
+def clarified_by_probe(undone: UndoOutput, tool: ToolSpec, step: UndoInput, *, answered: bool) -> UndoOutput:
+    """Drop an undo's unclear answer if the probe has verified the undo, or will.
 
-    A probe by values must have seen the effect. It never finds an order that the shop has placed with other values.
+    After an answer, a probe by values must have seen the effect. It never finds an order that has other values.
     """
-    # A first undo is verified only if its probe has found the effect before, unless its tool is fenced.
-    has_seen_effect = not (is_recheck or tool.fenced) or (call.baseline is not None and call.baseline.was_seen)
-    if undone.evidence == "verified" and (has_seen_effect or not tool.probes_by_values):
-        return undone.model_copy(update={"unclear_answer": ""})
-    return undone
+    call = step.call
+    # A recheck may get no result although there is one. Its earlier answer has then stayed unclear.
+    has_answered = answered or call.has_answered or bool(step.check and step.check.unclear_answer)
+    if tool.probe is not None and not has_answered:
+        is_clear = undone.evidence != "returned"
+    else:
+        # A first undo is verified only if its probe has found the effect before, unless its tool is fenced.
+        has_seen_effect = not (step.check or tool.fenced) or (call.baseline is not None and call.baseline.was_seen)
+        is_clear = undone.evidence == "verified" and (has_seen_effect or tool.has_exact_lookup)
+    return undone.model_copy(update={"unclear_answer": ""}) if is_clear else undone
 
 
 def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:

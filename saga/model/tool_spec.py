@@ -15,6 +15,7 @@ from countermand.saga.model.default_timeouts import (
     EFFECT_TIMEOUT,
     LANDS_WITHIN,
     MAX_RATE_WAIT,
+    SHORT_WAIT,
     VISIBLE_WITHIN,
 )
 from countermand.saga.model.errors import ToolDeclarationError
@@ -214,9 +215,16 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         return self.probe is not None and not self.probes_by_values
 
     @property
+    def can_outwait_lag(self) -> bool:
+        """Whether a call's activity can wait after its answer until the lookup has to show the effect."""
+        # If its process died meanwhile, the answer would be lost, and an empty probe by values would cause a resend.
+        longest_wait = min(SHORT_WAIT, self.timeout / 2) if self.has_exact_lookup else timedelta()
+        return self.visible_within <= longest_wait
+
+    @property
     def looks_up_refusals(self) -> bool:
-        """Whether a lookup that finds nothing after an answer settles that the call was refused."""
-        return self.has_exact_lookup and self.lands_at_once
+        """Whether a lookup that finds nothing after that wait settles that the call was refused."""
+        return self.has_exact_lookup and self.lands_at_once and self.can_outwait_lag
 
     @property
     def is_unvouched_read(self) -> bool:

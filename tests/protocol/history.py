@@ -188,6 +188,9 @@ class _Reader:
         reader._independent = {no for no, tool in called.items() if tool.independent_undo}
         reader._by_values = {no for no, tool in called.items() if not tool.undo_names_effect}
         reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
+        # After an answer, a probe by values can't rule an effect out.
+        answered = {step.no - 1 for step in recorded if step.answer and step.result is None}
+        reader._blind |= {no for no in answered if called[no].probes_by_values and not called[no].undoes_by_key}
         # The result of a call that is partly done identifies its effect.
         reader._blind -= {
             step.no - 1 for step in recorded if step.outcome is CallOutcome.UNKNOWN and step.result is not None

@@ -237,6 +237,16 @@ def test_a_probe_by_values_proves_an_effect(sagas: Countermand) -> None:
     assert (report.state, grocer.orders) == (SagaState.COMMITTED, {1: "tea", 2: "tea"})
 
 
+def test_a_call_that_its_probe_could_not_tell_from_an_earlier_one_is_not_made(sagas: Countermand) -> None:
+    grocer = Grocer(probe=lambda call: call.args["what"] in grocer.orders.values())
+    run(sagas, grocer.order, "tea")
+
+    report, _ = run(sagas, grocer.order, "tea")
+
+    assert (report.state, grocer.orders) == (SagaState.COMPENSATED, {1: "tea"})
+    assert "declare success=" in report.cause.message
+
+
 @pytest.mark.parametrize(
     "options",
     [

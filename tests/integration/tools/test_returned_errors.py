@@ -91,7 +91,8 @@ def test_a_fault_that_a_tool_catches_is_no_refusal(
     api.faults["a"] = [fault]
     state = state_of(sagas, save, "a")
 
-    if has_probe:
+    # A probe by values proves an effect, but not that a call which has answered had none.
+    if has_probe and fault not in {"request lost", "refused"}:
         assert (state, api.drain()) == (SagaState.COMMITTED, {"a": 1})
     else:
         assert state is SagaState.NEEDS_ATTENTION

@@ -134,10 +134,10 @@ def test_an_unclear_undo_frees_its_locks_but_not_its_action(sagas: Countermand) 
     agency.run(sagas, "flight", "car")
 
     other, _ = agency.run(sagas, "hotel")
-    repeat, notice = agency.run(sagas, "flight")
+    repeat, _ = agency.run(sagas, "flight")
 
     assert other.state is SagaState.COMMITTED
-    assert (repeat.state, "may have had its effect" in notice) == (SagaState.COMPENSATED, True)
+    assert (repeat.state, "may have had its effect" in repeat.cause.message) == (SagaState.COMPENSATED, True)
 
 
 def test_a_revocation_reports_an_unclear_answer_too(sagas: Countermand) -> None:

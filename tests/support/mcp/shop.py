@@ -15,7 +15,7 @@ from langchain_core._api import suppress_langchain_beta_warning
 from langchain_core.tools import BaseTool
 from pydantic import BaseModel
 
-from countermand import Call
+from countermand import Call, UndoResult
 from countermand.cli.options.http_server import listen, url_of
 from countermand.tools import call_tool
 from countermand.tools.options import Callback
@@ -130,11 +130,17 @@ async def load_tools(server: str | FastMCP | Client[Any]) -> dict[str, BaseTool]
         return {tool.name: tool for tool in await adapter.list_tools()}
 
 
+def is_paid(call: Call) -> bool:
+    """The ``success`` of the shop's charges."""
+    return "payment_id" in call.result
+
+
 def refund_by_key(refund: BaseTool) -> Callback:
     """An undo that calls a tool with the arguments of ``refund_charge``."""
 
     async def refund_charge(call: Call) -> object:
-        return await call_tool(refund, original_key=call.key, idempotency_key=call.undo_key)
+        answer = await call_tool(refund, original_key=call.key, idempotency_key=call.undo_key)
+        return UndoResult(effective=answer["effective"])
 
     return refund_charge
 

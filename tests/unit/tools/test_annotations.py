@@ -8,6 +8,7 @@ import pytest
 
 from countermand import Pending, compensable
 from countermand.agents.chat.runtime_context import settable_fields
+from countermand.saga.model.toolset import Toolset
 from countermand.tools import ToolDeclarationError
 from countermand.tools.adapters.result_serialization import AnyResultSerializer
 
@@ -42,11 +43,10 @@ def declared(argument: object = int, returns: object = None, **options):
     return compensable(undo=release, **options)(book)
 
 
-@pytest.mark.parametrize(
-    ("returns", "may_be_text"), [(None, False), (Booking, False), (Tree, False), (Reply, True), (Hidden, True)]
-)
-def test_an_alias_is_a_text_only_if_its_value_may_be(returns, may_be_text) -> None:
-    assert declared(returns=returns).declaration.returns_unjudged_text is may_be_text
+@pytest.mark.parametrize("returns", [Booking, Tree, Reply, Hidden])
+def test_a_result_behind_an_alias_needs_evidence_too(returns) -> None:
+    with pytest.raises(ToolDeclarationError, match="nothing shows whether a call of 'book' has worked"):
+        Toolset(declared(returns=returns))
 
 
 @pytest.mark.parametrize(

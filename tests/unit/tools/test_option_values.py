@@ -34,7 +34,8 @@ OPTIONS_THAT_TAKE = {
     "zero": "lands_within",
     "text": "formerly locks provider summary version",
     "texts": "after formerly locks trusted_output",
-    "callback": "classify delete locks owns price probe read result sets success undo undoable write",
+    "callback": "classify delete locks owns partly_done price probe read result sets success undo undo_success "
+    "undoable write",
     "other function": "list_effects",
 }
 

@@ -8,7 +8,7 @@ import pytest
 from langchain_core.tools import ToolException
 
 from countermand import Call, FrozenModel, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
-from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal, ReturnedRefusal
+from countermand.saga.model.errors import ClassifiedFault, DoubtfulAnswer, PresumedRefusal, ReturnedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
 from tests.support.declarations import RAISES
@@ -60,9 +60,9 @@ async def outcome_of(answer: str | Exception, refusals: object) -> type[Exceptio
         ([CardError, is_declined], "declined", ReturnedRefusal),
         ([CardError, is_declined], KeyError(), ClassifiedFault),
         ([is_declined, is_expired], "expired", ReturnedRefusal),
-        ([is_declined], "Error log booked", ClassifiedFault),
+        ([is_declined], "Error log booked", DoubtfulAnswer),
         ([is_declined], "Booked", None),
-        ([CardError], "Error log booked", ClassifiedFault),
+        ([CardError], "Error log booked", DoubtfulAnswer),
         (None, ToolException("too much"), PresumedRefusal),
         ([is_declined], ToolException("too much"), ClassifiedFault),
         ((CardError,), ToolException("too much"), PresumedRefusal),
@@ -90,7 +90,7 @@ async def test_a_typed_result_that_looks_like_an_error_is_no_success() -> None:
     async def charge_card(cents: int = 100) -> Receipt:  # noqa: ARG001 - part of the schema
         return Receipt(status="declined")
 
-    with pytest.raises(ToolUnavailable, match="it returned status='declined'"):
+    with pytest.raises(ToolUnavailable, match=r"it returned .*declined"):
         await charge_card.declaration.forward(CALL, Charge())
 
 

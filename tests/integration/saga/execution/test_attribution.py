@@ -15,6 +15,7 @@ from langchain.agents import create_agent
 from countermand import Call, Countermand, Matches, SagaRolledBack, StepContext, compensable, irreversible
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Scripted
 from tests.support.sagas.probed_calls import PROMPT, SOON, run
 
@@ -57,7 +58,7 @@ class Shop:
         self.orders.pop(call.result["number"], None)
 
     def tool(self, **options: Any) -> Any:
-        declared: dict[str, Any] = {"undo": self.cancel, "probe": self.all_matches, **PROMPT, **options}
+        declared: dict[str, Any] = {"undo": self.cancel, "probe": self.all_matches, **PROMPT, **RAISES, **options}
 
         @compensable(**declared)
         def order(what: str) -> dict[str, int]:

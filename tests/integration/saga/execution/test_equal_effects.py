@@ -16,6 +16,7 @@ import pytest
 from countermand import Call, Countermand, Matches, SagaRolledBack, Selection, UndoResult, compensable
 from countermand.operations import NotRevocable, settled
 from countermand.saga.model.default_timeouts import SHORT_WAIT
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import simulated_settings
 
 SOON = timedelta(milliseconds=300)
@@ -30,7 +31,7 @@ class Hotel:
         self.since = datetime.now(UTC)
         self.bookings: dict[int, dict[str, Any]] = {}
         self._numbers = itertools.count(1)
-        options = {"undo": self.cancel, "lands_within": SOON, "visible_within": SOON} | options
+        options = {"undo": self.cancel, "lands_within": SOON, "visible_within": SOON} | RAISES | options
         self.tool = compensable(probe=probe and getattr(self, probe), **options)(self.book)
         sagas.add(self.tool)
 

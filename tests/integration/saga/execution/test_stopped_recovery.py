@@ -22,6 +22,7 @@ from countermand.saga.history.load import all_steps
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.protocol.history import check_history
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, with_deadline
 from tests.support.sagas.segments import rolled_back
 
@@ -38,7 +39,7 @@ class Bank:
         self.calls: list[StepContext] = []
         options = {"undo": lambda call: self.refund(call.result["payment"])} | options
 
-        @compensable(lands_within=BRIEF, visible_within=BRIEF, **options)
+        @compensable(lands_within=BRIEF, visible_within=BRIEF, **RAISES | options)
         async def charge(what: str, idempotency_key: str, call: StepContext) -> dict[str, str]:
             self.calls.append(call)
             if error is TimeoutError:

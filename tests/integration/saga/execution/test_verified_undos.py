@@ -180,6 +180,9 @@ class Trips:
                 raise ToolException("no cars left")
             self.booked.setdefault(trip, []).append(item)
 
+    def cancel(self, trip: str) -> None:
+        self.booked.pop(trip, None)
+
     def tool(self, style: str) -> Any:
         def by_key(what: str, idempotency_key: str) -> None:
             self.book(idempotency_key, what)
@@ -196,11 +199,9 @@ class Trips:
             raise PartlyDone("no answer", result={"id": "t1"}) from TimeoutError()
 
         if style == "by_key":
-            return compensable(undo=lambda call: self.booked.pop(call.key, None), undo_by="key")(by_key)
+            return compensable(undo=lambda call: self.cancel(call.key), undo_by="key", **RAISES)(by_key)
         function = {"says_so": says_so, "times_out": times_out}[style]
-        return compensable(undo=lambda call: self.booked.pop(call.result["id"], None), refusals=(ToolRefused,))(
-            function
-        )
+        return compensable(undo=lambda call: self.cancel(call.result["id"]), refusals=(ToolRefused,))(function)
 
 
 @pytest.mark.parametrize("style", ["by_key", "says_so"])

@@ -101,6 +101,7 @@ class Outcome:
         if declared.undo_success or self.scenario.tool.undo_answers.shape in {"none", "bool", "response"}:
             return True
         if declared.lookup == "values":
-            # It finds no order with other values, whether that is cancelled or not.
-            return met.isdisjoint(WRONG_EFFECTS)
+            # Unless it has seen an order, it may be blind to that: it finds none with other values, and may lag.
+            has_doubtful_answer = not met <= {"accepts"} and self.scenario.tool.answers.shape != "none"
+            return not (has_doubtful_answer or self.scenario.lag)
         return declared.lookup != "none"

@@ -11,8 +11,10 @@ import pytest
 from fastmcp import Client as McpClient
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
+from fastmcp.tools.base import ToolResult
 from langchain.agents import create_agent
 from langchain_core.tools import BaseTool, StructuredTool, ToolException
+from mcp.server import MCPServer
 from pydantic import BaseModel, ValidationError
 from temporalio.client import Client
 
@@ -26,6 +28,7 @@ from countermand import (
     compensable,
     read_only,
 )
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus, StepReport
 from countermand.saga.model.toolset import tools_of
@@ -35,7 +38,7 @@ from countermand.tools import call_tool
 from countermand.tools.adapters.saga_tool import SagaTool
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
-from tests.support.mcp.shop import Shop, load_tools, open_shop, refund_by_key
+from tests.support.mcp.shop import Shop, is_paid, load_tools, open_shop, refund_by_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.own_graphs import GO, settings_for
@@ -69,7 +72,7 @@ async def tools(opened: Shop) -> dict[str, BaseTool]:
 @pytest.fixture(scope="module")
 def charge(tools: dict[str, BaseTool]) -> SagaTool:
     declare = compensable(
-        undo=refund_by_key(tools["refund_charge"]), undo_by="fenced_key", price="free", refusals=(ToolRefused,)
+        undo=refund_by_key(tools["refund_charge"]), undo_by="fenced_key", price="free", success=is_paid
     )
     return declare(tools["charge"])
 
@@ -80,7 +83,11 @@ async def adapted(
 ) -> AsyncGenerator[DemoEnv]:
     """A worker that serves the shop's tools."""
     refusing = compensable(
-        undo=refund_by_key(tools["refund_charge"]), undo_by="key", refusals=(ToolException,), price="free"
+        undo=refund_by_key(tools["refund_charge"]),
+        undo_by="key",
+        success=lambda call: call.result.startswith("paid"),
+        refusals=(ToolException,),
+        price="free",
     )
     async with served(temporal_local, world, charge, refusing(tools["charge_in_words"])) as env:
         yield env
@@ -185,6 +192,10 @@ async def roll_back(sagas: Countermand, tool: BaseTool, args: JsonObject) -> Sag
     return rolled_back.value.report
 
 
+def is_empty(call: Call) -> bool:
+    return call.result is None
+
+
 def with_plain_error(loaded: BaseTool) -> BaseTool:
     async def reserve(item: str) -> object:
         """Raises as older releases of ``langchain-mcp-adapters`` do."""
@@ -217,7 +228,7 @@ async def test_an_error_after_the_effect_leaves_the_call_in_doubt(sagas: Counter
         reserved.remove(item)
 
     loaded = await load_tools(server)
-    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), refusals=(ToolRefused,))
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), success=is_empty)
 
     report = await roll_back(sagas, declare(CHANGES[change](loaded["reserve"])), {"item": "lamp"})
 
@@ -240,7 +251,7 @@ async def test_a_timeout_is_no_refusal_even_if_errors_are_declared_as_such(sagas
         reserved.remove(call.args["item"])
 
     loaded = await load_tools(McpClient(server, timeout=timedelta(seconds=1)))
-    tool = compensable(undo=release, refusals=(ToolException,))(loaded["reserve"])
+    tool = compensable(undo=release, success=is_empty, refusals=(ToolException,))(loaded["reserve"])
 
     report = await roll_back(sagas, tool, {"item": "lamp"})
 
@@ -278,9 +289,7 @@ async def test_an_undo_that_answers_with_an_error_is_repeated(sagas: Countermand
         return answer
 
     loaded = await load_tools(server)
-    declare = compensable(
-        undo=lambda call: call_tool(loaded["release"], **call.args), undo_by="id", refusals=(ToolRefused,)
-    )
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args), undo_by="id", success=is_empty)
 
     report = await roll_back(sagas, declare(loaded["reserve"]), {"item": "lamp"})
 
@@ -318,11 +327,57 @@ async def test_arguments_and_keys_may_have_any_spelling(sagas: Countermand) -> N
 async def test_a_function_undoes_a_call_by_a_field_of_its_result(
     sagas: Countermand, tools: dict[str, BaseTool], shop: Shop
 ) -> None:
-    async def undo(call: Call[tuple[object, dict[str, JsonObject]]]) -> None:
-        await call_tool(tools["refund_payment"], payment_id=call.result[1]["structured_content"]["payment_id"])
+    async def undo(call: Call[JsonObject]) -> None:
+        await call_tool(tools["refund_payment"], payment_id=call.result["payment_id"])
 
-    report = await roll_back(
-        sagas, compensable(undo=undo, refusals=(ToolRefused,))(tools["charge_once"]), {"amount": 5}
-    )
+    report = await roll_back(sagas, compensable(undo=undo, success=is_paid)(tools["charge_once"]), {"amount": 5})
 
     assert (report.state, [kind for _, kind in shop.ledger], shop.paid) == (SagaState.COMPENSATED, ["do", "undo"], {})
+
+
+async def test_refusals_alone_are_no_evidence_for_a_server_that_others_have_written(
+    sagas: Countermand, tools: dict[str, BaseTool]
+) -> None:
+    charge = compensable(undo=lambda _: None, refusals=(ToolException,))(tools["charge_once"])
+
+    with pytest.raises(ToolDeclarationError, match="for an MCP tool, that is not enough"):
+        sagas.wrap(create_agent(ScriptedModel.calling("charge_once", {"amount": 5}), [charge]))
+
+
+async def test_the_structured_content_decides_about_a_call_and_its_undo(sagas: Countermand) -> None:
+    server, reserved = FastMCP("warehouse"), list[str]()
+
+    @server.tool
+    def reserve(item: str) -> ToolResult:
+        if item != "piano":
+            reserved.append(item)
+        return ToolResult(content="Thank you.", structured_content={"held": item if item in reserved else None})
+
+    @server.tool
+    def release(item: str) -> ToolResult:
+        return ToolResult(content="Thank you.", structured_content={"released": item not in reserved})
+
+    loaded = await load_tools(server)
+    tool = compensable(
+        success=lambda call: call.result["held"],
+        refusals=[lambda call: call.result["held"] is None],
+        undo=lambda call: call_tool(loaded["release"], item=call.result["held"]),
+        undo_success=lambda call: call.undo_result["released"],
+    )(loaded["reserve"])
+
+    refused = await roll_back(sagas, tool, {"item": "piano"})
+    stuck = await roll_back(sagas, tool, {"item": "lamp"})
+
+    assert (refused.state, refused.steps[0].outcome) == (SagaState.COMPENSATED, CallOutcome.REFUSED)
+    assert (stuck.state, reserved) == (SagaState.NEEDS_ATTENTION, ["lamp"])
+
+
+@pytest.mark.parametrize("is_structured", [True, False])
+async def test_a_list_in_several_blocks_is_the_whole_list(*, is_structured: bool) -> None:
+    server = MCPServer("orders")
+
+    @server.tool(structured_output=is_structured)
+    def list_orders() -> list[dict[str, str]]:
+        return [{"id": "old"}, {"id": "new"}]
+
+    assert await call_tool((await load_tools(McpClient(server)))["list_orders"]) == [{"id": "old"}, {"id": "new"}]

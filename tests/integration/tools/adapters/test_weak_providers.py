@@ -96,6 +96,7 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
 
     declare = compensable(
         undo=lambda call: call_tool(delete_bucket, original_key=call.key),
+        undo_success=lambda call: call.undo_result == "deleted",
         undo_by="key",
         lands_within=TIMEOUT,
         visible_within=TIMEOUT,
@@ -182,7 +183,11 @@ async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: Roll
     return_car.handle_tool_error = True
 
     report = await roll_back(
-        compensable(undo=lambda _: call_tool(return_car), refusals=(ToolRefused,))(rent_car).declaration
+        compensable(
+            undo=lambda _: call_tool(return_car),
+            undo_success=lambda call: call.undo_result == "compact",
+            refusals=(ToolRefused,),
+        )(rent_car).declaration
     )
 
     assert (report.state, cars, outages) == (SagaState.COMPENSATED, [], [])

@@ -24,7 +24,7 @@ from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account
 from order_desk.testing import WorldUnderTest
 from tests.support.declarations import RAISES
-from tests.support.mcp.shop import Shop, load_tools, open_shop, refund_by_key
+from tests.support.mcp.shop import Shop, is_paid, load_tools, open_shop, refund_by_key
 from tests.support.own_graphs import GO, Scripted, chain, settings_for
 
 Graph = Callable[[Sequence[BaseTool], str, JsonObject], Any]
@@ -92,7 +92,7 @@ async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable
 
 async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop: Shop) -> None:
     tools = await load_tools(shop.url)
-    charge = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="key", refusals=())(tools["charge"])
+    charge = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="key", success=is_paid)(tools["charge"])
 
     async def amounts() -> object:
         return list(shop.paid.values())

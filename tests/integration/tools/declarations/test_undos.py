@@ -87,8 +87,8 @@ NOTHING = UndoResult(effective=False)
         ({"1A": NOTHING}, "noop"),
         ([False, (False,)], "noop"),
         ([False, True], "done"),
-        ({"active": False}, "done"),
-        ({"last_payment": {"status": "failed"}, "job": SimpleNamespace(status_code=500)}, "done"),
+        ({"active": False}, "unclear"),
+        ({"last_payment": {"status": "failed"}, "job": SimpleNamespace(status_code=500)}, "unclear"),
     ],
     ids=repr,
 )
