@@ -10,7 +10,6 @@ from langchain_core.tools import ToolException
 from pydantic import BaseModel
 
 from countermand import Call, Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
-from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, Desk
 from tests.support.sdk_errors import NO_ANSWER, Provider, open_provider, with_boto3, with_httpx
 
@@ -120,7 +119,7 @@ class Group(BaseModel):
 def test_a_tool_on_a_worker_gets_the_same_advice(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [400]
 
-    @compensable(undo=lambda _: None, **RAISES).on_worker
+    @compensable(undo=lambda _: None, success=lambda _: True).on_worker
     def create_worker_group(what: str) -> Group:
         with_boto3(provider.url)
         return Group(what=what)
