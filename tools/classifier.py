@@ -20,13 +20,13 @@ import inspect
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sized
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from numbers import Number
 from typing import Any, cast, get_args
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
@@ -146,7 +146,12 @@ class OutcomeClassifier:
             raise DoubtfulAnswer(answer, "a fault that may hide an effect", FaultKind.UNANSWERED)
         if is_refusal:
             raise ReturnedRefusal(answer)
-        raise DoubtfulAnswer(answer, f"which may hide an effect: {_ADVISE_REFUSAL}")
+        guessed = None
+        if not self.options.get("success"):
+            # {"status": "declined"} is also what a tool returns that has declined an invitation.
+            with suppress(ValidationError):
+                guessed = self.results.record(returned)
+        raise DoubtfulAnswer(answer, f"which may hide an effect: {_ADVISE_REFUSAL}", result=guessed)
 
     def answer_in(self, returned: object) -> str:
         """What a tool has returned, in words; empty for None."""

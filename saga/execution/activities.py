@@ -185,8 +185,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
                 await lookup.confirm_refusal(refusal)
             raise
         except DoubtfulAnswer as doubt:
-            await lookup.refuse_if_nothing_changed(doubt)
-            raise
+            return await lookup.resolve(doubt)
         if output.result is None or output.failure is not None:
             return output
         return await lookup.confirm(output.result)

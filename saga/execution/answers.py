@@ -6,7 +6,7 @@ to the answer, and the lookup has the last word::
     the declaration says    the lookup shows                                    the call is
     success                 (is not asked)                                      done
     refused                 the effect                                          unknown
-    nothing                 the effect                                          done
+    nothing                 the effect                                          done, even if it looks like an error
     nothing, or failed      no effect, exactly, and with ``lands_within=0``     refused
     nothing, or failed      anything else                                       unknown
 
@@ -116,14 +116,26 @@ class CallLookup:
         advice = "declare success=, or match it in refusals= or partly_done="
         raise DoubtfulAnswer(answer, f"and its lookup does not confirm that it has worked: {advice}")
 
-    async def refuse_if_nothing_changed(self, doubt: DoubtfulAnswer) -> None:
-        """Raise ``ToolRefused`` if an answer that is no success has had no effect."""
+    async def resolve(self, doubt: DoubtfulAnswer) -> StepOutput:
+        """Decide about an answer that fails ``success``, or looks like an error.
+
+        Raises:
+            ToolRefused: The call has changed nothing.
+            DoubtfulAnswer: The same doubt, for forward recovery.
+        """
+        tool = self.tool
+        can_tell = tool.looks_up_refusals or (doubt.result is not None and tool.probe is not None)
         # An answer that quotes a timeout is left to forward recovery, because another attempt may succeed.
-        if doubt.kind is not FaultKind.UNRECOGNIZED or not self.tool.looks_up_refusals:
-            return
+        if doubt.kind is not FaultKind.UNRECOGNIZED or not can_tell:
+            raise doubt
         seen = await self._look_while_it_may_lag()
-        if seen.answer is ProbeAnswer.NOT_LANDED or (seen.snapshot and seen.snapshot.changed_nothing):
+        has_changed_nothing = seen.snapshot is not None and seen.snapshot.changed_nothing
+        if tool.looks_up_refusals and (seen.answer is ProbeAnswer.NOT_LANDED or has_changed_nothing):
             raise self._refusal(doubt.answer) from doubt
+        if seen.answer is ProbeAnswer.LANDED and doubt.result is not None and not has_changed_nothing:
+            with suppress(UnserializableResult):
+                return StepOutput(result=seen.record or result_payload(tool, doubt.result), snapshot=seen.snapshot)
+        raise doubt
 
     async def confirm_refusal(self, refusal: ReturnedRefusal) -> None:
         """Raise ``DoubtfulAnswer`` if the tool's probe contradicts a refusal that it has returned.

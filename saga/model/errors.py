@@ -28,6 +28,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, override
 
+from pydantic import BaseModel
 from temporalio.exceptions import ApplicationError, TemporalError
 
 from countermand.saga.model.conflicts import Conflict
@@ -232,11 +233,15 @@ class DoubtfulAnswer(ClassifiedFault):
     Args:
         answer: What it has returned, in words. Its step keeps that.
         why: The rest of a sentence that begins with that answer.
+        result: Its record, if it only looks like an error. It is then the call's result if a lookup finds the effect.
     """
 
-    def __init__(self, answer: str, why: str, kind: FaultKind = FaultKind.UNRECOGNIZED) -> None:
+    def __init__(
+        self, answer: str, why: str, kind: FaultKind = FaultKind.UNRECOGNIZED, *, result: BaseModel | None = None
+    ) -> None:
         super().__init__(f"it returned {answer!r:.120}, {why}", kind)
         self.answer = answer
+        self.result = result
 
 
 class TransactionOpen(ToolUnavailable):

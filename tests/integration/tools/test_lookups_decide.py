@@ -116,6 +116,15 @@ def test_the_model_and_plain_code_get_the_words_of_a_refusal_that_was_looked_up(
     assert got == [{"reason": "Eve may not fly"}]
 
 
+def test_a_success_that_looks_like_an_error_reaches_its_caller(sagas: Countermand) -> None:
+    seats = Seats({"status": "declined"})
+
+    with sagas.transaction():
+        answer = seats.assign("ada")
+
+    assert (answer, seats.seat, seats.calls) == ({"status": "declined"}, {"passenger": "ada"}, 1)
+
+
 def test_the_edit_that_has_caused_a_refusal_is_neither_committed_nor_erased(sagas: Countermand) -> None:
     seats = Seats("That seat was taken just now.")
 

@@ -124,6 +124,12 @@ class Dialect(NamedTuple):
         return self.shape in MCP_SHAPES
 
     @property
+    def success_looks_failed(self) -> bool:
+        """Whether its answer to a placed order begins like an error."""
+        is_text = self.shape in {"text", "mcp text", "mcp wrapped"}
+        return is_text and _TEXTS["placed"][self.wording].startswith("Failed")
+
+    @property
     def names_order(self) -> bool:
         """Whether an answer has the order's id, and tells one failure from another."""
         return self.shape not in {"optional", "bool", "none"}

@@ -67,6 +67,10 @@ class Outcome:
         scenario = self.scenario
         state = self.ending.final.state
         assert state is not SagaState.COMPENSATING, "a rollback never ends"
+        # A guess may stop a run. Only the ``read`` of an update has no words for it to trip over.
+        declared = scenario.declaration
+        if scenario.tool.answers.success_looks_failed and not declared.success and declared.lookup != "restorable":
+            return
         met = {reaction for reactions in self.warehouse.met.values() for reaction in reactions}
         if met <= {"accepts"} and not scenario.fails:
             assert state is SagaState.COMMITTED, f"a run without a fault does not commit: {state}"
