@@ -65,7 +65,7 @@ from countermand.tools.results import (
 
 AsyncCallback = Callable[[Call], Awaitable[object]]
 
-_ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
+_ADVISE_REFUSAL = "if this very answer means that there is none, match it in refusals=; if only a part, in partly_done="
 
 _ADVISE_NO_ZERO = "it returned 0: return None for no effect, or ProbeResult(ProbeAnswer.LANDED, 0) for that result"
 

@@ -4,11 +4,10 @@ A message may quote an error or an answer after its first colon. ``Residual.for_
 """
 
 from countermand.saga.execution.step import SagaStep
+from countermand.saga.model.errors import JUDGE_THE_UNDO
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus
 from countermand.saga.model.types import CallOutcome
-
-_JUDGE_THE_UNDO = "add undo_success=lambda call: ..., to judge call.undo_result; or let the undo raise, and return None"
 
 
 def residual_of(step: SagaStep, waits_for: SagaStep | None = None) -> Residual:
@@ -74,7 +73,7 @@ def _unclear(step: SagaStep) -> Residual:
         step_no=step.no,
         key=step.call.step_key,
         tool=name,
-        message=for_developer(message, _JUDGE_THE_UNDO),
+        message=for_developer(message, JUDGE_THE_UNDO),
         status=ResidualStatus.UNCLEAR,
     )
 

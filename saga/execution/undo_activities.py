@@ -56,6 +56,7 @@ from countermand.saga.model.changed_values import UndoPreview, saga_mark
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
+    JUDGE_THE_UNDO,
     AuditLogRewound,
     ToolRefused,
     ToolUnavailable,
@@ -190,6 +191,8 @@ async def _undo_step(
                 await _raise_objection(tool, loaded, refusal)
             raise
     output = clarified_by_probe(output, tool, step, answered=loaded.result is not None)
+    if output.unclear_answer and step.check is None and tool.probe is None:
+        log_for_saga(f"the undo of {tool.name} has an unclear answer: {JUDGE_THE_UNDO}")
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 

@@ -33,9 +33,11 @@ from temporalio.exceptions import ApplicationError, TemporalError
 
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.exception_formatting import NOT_AVAILABLE
-from countermand.saga.model.reports import RollbackCause, SagaReport, SagaState
+from countermand.saga.model.reports import ResidualStatus, RollbackCause, SagaReport, SagaState
 
 DECLARE_RESTORE = "if a backup was restored, stop all workers and run 'countermand admin restore'"
+
+JUDGE_THE_UNDO = "add undo_success=lambda call: ..., to judge call.undo_result; or let the undo raise, and return None"
 
 
 class CountermandError(Exception):
@@ -415,6 +417,10 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
             message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
         if report.cause and report.cause.undeclared:
             message += f". {report.cause.uncovered} List those that only read in wrap(reads=[...])."
+        if unclear := sorted({each.tool for each in report.residuals if each.status is ResidualStatus.UNCLEAR}):
+            message = (
+                f"{message.rstrip('.')}. The undo of {', '.join(unclear)} has an unclear answer: {JUDGE_THE_UNDO}."
+            )
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
         # Temporal puts the type in front of the text, and a traceback would show it twice.
         self.args = (message,)

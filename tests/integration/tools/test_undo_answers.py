@@ -8,7 +8,17 @@ import pytest
 from langchain.agents import create_agent
 from pydantic import BaseModel
 
-from countermand import Countermand, Matches, PartlyDone, SagaState, TenantScope, ToolRefused, compensable, irreversible
+from countermand import (
+    Countermand,
+    Matches,
+    PartlyDone,
+    SagaRolledBack,
+    SagaState,
+    TenantScope,
+    ToolRefused,
+    compensable,
+    irreversible,
+)
 from countermand.saga.model.reports import CompensationStatus, ResidualStatus
 from tests.support.own_graphs import GO, Scripted
 
@@ -84,6 +94,15 @@ def test_an_unclear_answer_is_reported_and_the_rollback_goes_on(sagas: Counterma
     assert [step.compensation for step in report.steps[:2]] == [CompensationStatus.DONE, CompensationStatus.UNCLEAR]
     assert "undo_success=" in residual.message
     assert "Undone: book (hotel). May or may not be in effect: book (flight). Reference" in notice
+
+
+def test_the_error_and_the_log_name_the_line_to_add(sagas: Countermand, caplog: pytest.LogCaptureFixture) -> None:
+    agent = sagas.wrap(create_agent(Scripted(script=["book:flight", "book:car"]), [Agency("Noted.").book]))
+
+    with pytest.raises(SagaRolledBack, match="The undo of book has an unclear answer: add undo_success="):
+        agent.invoke(GO)
+
+    assert "the undo of book has an unclear answer: add undo_success=" in caplog.text
 
 
 BELIEVED = [None, True, [], httpx2.Response(204), {"ResponseMetadata": {"HTTPStatusCode": 200}}, SdkRefund()]
