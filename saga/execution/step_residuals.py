@@ -68,7 +68,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
 def _unclear(step: SagaStep) -> Residual:
     """The residual of a step whose undo has answered in words that nothing has judged."""
     name = step.tool.name
-    message = f"{name} may not be undone: its undo returned {as_one_line(step.undo.unclear_answer)!r}"
+    message = f"{name} may still be in effect: its undo returned {as_one_line(step.undo.unclear_answer)!r}"
     return Residual(
         step_no=step.no,
         key=step.call.step_key,

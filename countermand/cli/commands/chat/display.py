@@ -31,7 +31,7 @@ _UNDOS = {
     CompensationStatus.PENDING: ("to be undone", "yellow"),
     CompensationStatus.DONE: ("undone", "cyan"),
     CompensationStatus.NOOP: ("nothing to undo", "cyan"),
-    CompensationStatus.UNCLEAR: ("may not be undone", "bold red"),
+    CompensationStatus.UNCLEAR: ("undo unclear", "bold red"),
     CompensationStatus.FAILED: ("UNDO FAILED", "bold red"),
 }
 _WATCHING = ("watching for a late request", "yellow")

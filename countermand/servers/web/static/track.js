@@ -19,7 +19,7 @@ const REMAINS = {
   second_check: ["pending", "Will be checked again"],
   watching: ["pending", "Watching for a late request"],
   in_doubt: ["failed", "In doubt"],
-  unclear: ["failed", "May not be undone"],
+  unclear: ["failed", "Undo unclear"],
   conflict: ["failed", "Conflict"],
 };
 
@@ -144,7 +144,7 @@ function undoCell(step, saga) {
   const words = {
     done: [operator ? `Undone by hand, says ${operator}` : "Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
     noop: ["Nothing to undo", evidence],
-    unclear: "May not be undone",
+    unclear: "Undo unclear",
     failed: "Undo failed",
     pending: step.undo.started ? "Undoing" : "Will be undone",
   };
