@@ -329,8 +329,9 @@ class SagaExecutor:
         if self._report_of_later_segment is not None:
             return self._report_of_later_segment
         cause = None if self._rollback is None else self._ledger.failure
-        # In a saga that is open or has committed, an effect is intended, and so is no residual.
+        # In a saga that is open or has committed, an effect is intended, unless its undo has run.
         has_residuals = self.state is not SagaState.OPEN and self.state not in LASTING
+        unintended = self.steps if has_residuals else [step for step in self.steps if step.stays_unclear]
         return SagaReport(
             id=self.id,
             state=self.state,
@@ -340,7 +341,7 @@ class SagaExecutor:
             lock_waits=self._ledger.locks.waits,
             steps=tuple(step.report() for step in self.steps),
             replacements=self._replacements,
-            residuals=residuals_of(self.steps) if has_residuals else (),
+            residuals=residuals_of(unintended),
         )
 
     def cancel_cause(self) -> RollbackCause | None:

@@ -27,7 +27,7 @@ from countermand.saga.execution.undo import recheck_inline, undo_step
 from countermand.saga.execution.undo_order import possible_creators_of, rollback_state, waiting_undos
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
-from countermand.saga.model.reports import UNDONE, SagaState
+from countermand.saga.model.reports import UNDONE, CompensationStatus, SagaState
 from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 
@@ -116,7 +116,8 @@ async def _undo_unless_pivoted(ledger: SagaLedger) -> None:
     if all(_awaits_probe(pivot, ledger) for pivot in pivots):
         # No irreversible call is known to have landed. ``probe_pivot`` finds out whether these undos may run.
         for step in in_effect:
-            step.undo.schedule()
+            if step.undo.status is not CompensationStatus.UNCLEAR:
+                step.undo.schedule()
         ledger.enter(SagaState.COMPENSATING)
         return
 
@@ -193,7 +194,10 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
 
 
 def _needs_undo(step: SagaStep) -> bool:
-    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.is_left
+    if step.undo.status is CompensationStatus.UNCLEAR:
+        # Its undo has run, and a second one could remove an equal effect.
+        return False
+    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.undo.is_left
 
 
 async def stop_steps(steps: list[SagaStep]) -> None:

@@ -298,11 +298,6 @@ class SagaStep:
         return self.undo.status is CompensationStatus.UNCLEAR and not self.awaits_recheck
 
     @property
-    def is_left(self) -> bool:
-        """True if the step's effect may remain, and neither an undo nor a decision is to follow."""
-        return self.undo.is_left or self.stays_unclear
-
-    @property
     def has_doubtful_answer(self) -> bool:
         """True if the call has returned, and nothing has shown since what it has done."""
         return bool(self.forward.answer) and self.forward.result is None

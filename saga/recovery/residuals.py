@@ -41,7 +41,7 @@ class Residuals:
     @property
     def unresolved(self) -> list[SagaStep]:
         """The held steps that are not left as they are."""
-        return [step for step in self.held if not step.is_left]
+        return [step for step in self.held if not (step.undo.is_left or step.stays_unclear)]
 
     @property
     def needing_operator(self) -> list[SagaStep]:

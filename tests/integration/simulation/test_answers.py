@@ -96,6 +96,7 @@ def test_an_undo_that_comes_too_late_is_not_believed(declared, expected):
         pytest.param(1940, id="an undo by key returns False, and its probe can't find the effect"),
         pytest.param(52, id="a lookup by values lags behind a success"),
         pytest.param(282, id="a lookup by values lags behind an undo"),
+        pytest.param(1030, id="a rollback follows an unclear undo that awaits its recheck"),
     ],
 )
 def test_a_seed_that_has_found_a_fault(seed):

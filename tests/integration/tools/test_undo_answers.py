@@ -148,6 +148,18 @@ def test_a_probe_that_has_never_seen_the_effect_verifies_nothing_and_the_run_doe
     assert (report.state, agency.booked) == (SagaState.PARTLY_COMPENSATED, {"flight"})
 
 
+def test_a_run_that_keeps_its_calls_reports_an_unclear_undo_too(sagas: Countermand) -> None:
+    agency = Agency("Too late.", too_late=True)
+    graph = create_agent(Scripted(script=["book:hotel", "book:trip"]), [agency.book])
+
+    state = sagas.wrap(graph, rollback="on_request", on_rollback="return").invoke(GO)
+
+    report = sagas.report(state)
+    assert (report.state, agency.booked) == (SagaState.KEPT, {"hotel", "flight"})
+    assert [(residual.step_no, residual.status) for residual in report.residuals] == [(2, ResidualStatus.UNCLEAR)]
+    assert "May or may not be in effect: book (trip)" in state["messages"][-1].text
+
+
 def test_an_unclear_undo_frees_its_locks_but_not_its_action(sagas: Countermand) -> None:
     agency = Agency("Too late.", too_late=True, locks="calendar", once_per="{args.what}")
     agency.run(sagas, "flight", "car")
