@@ -187,7 +187,8 @@ SAMPLE = {
         (Change("saga/execution/step.py", "left = self.window - elapsed", "left = timedelta()"),),
     ),
     "shop that resends without waiting": _at_shop(
-        "a double effect", Change(_RECOVERY, "workflow.now() < self._hidden_until", "False")
+        "a double effect",
+        Change(_RECOVERY, "may_be_hidden = workflow.now() < self._hidden_until", "may_be_hidden = False"),
     ),
 }
 """Every guarantee of the executor, and one proof that each simulation can fail."""
