@@ -178,7 +178,8 @@ class CallLookup:
         if record is None:
             return answer
         fields = known_fields(record)
-        shared = [value for name, value in fields.items() if answer.get(name) == value]
+        answered = known_fields(answer)
+        shared = [value for name, value in fields.items() if answered.get(name) == value]
         # An error may echo the arguments too. Only the provider's answer has its other values, such as the id.
         if len(shared) == len(fields) or any(value not in self.args.values() for value in shared):
             return answer

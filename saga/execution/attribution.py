@@ -29,6 +29,7 @@ from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, timeout_past_pivot
 from countermand.saga.model.lock_names import declared_locks
+from countermand.saga.model.mcp_data import recorded_data
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import CallOutcome, JsonObject, ProbeAnswer, ProbeBaseline
 from countermand.saga.model.workflow_helpers import uninterrupted
@@ -122,7 +123,7 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
 
 async def _report_second_effect(step: SagaStep, result: JsonObject, probed: ProbeOutput) -> ProbeOutput:
     """Treat a second effect like the late result of the attempt before the resend. Returns the latest probe."""
-    if probed.answer is not ProbeAnswer.LANDED or probed.result is None or is_other_result(probed.result, result):
+    if probed.answer is not ProbeAnswer.LANDED or probed.result is None or _differs(probed.result, result):
         # The probe has failed, or may not show the effect of the resend yet.
         with suppress(asyncio.CancelledError):
             await workflow.sleep(step.tool.visible_within, summary=f"has step {step.no} landed twice?")
@@ -143,9 +144,17 @@ def _second_effect(step: SagaStep, result: JsonObject, probed: ProbeOutput) -> J
     if probed.matches:
         return max(probed.duplicates, key=lambda found: is_other_result(found, result), default=None)
     # A single record may also differ because its status has moved on. After a mere rejection, that is the only cause.
-    if probed.result is not None and step.forward.had_request_in_transit and is_other_result(probed.result, result):
+    if probed.result is not None and step.forward.had_request_in_transit and _differs(probed.result, result):
         return probed.result
     return None
+
+
+def _differs(found: JsonObject, result: JsonObject) -> bool:
+    if is_other_result(found, result):
+        return True
+    # In a history without this patch, the blocks of an MCP result were compared, and the commands must stay the same.
+    has_other_blocks = recorded_data(found) is not found and result.get("result") not in (None, found["result"])
+    return has_other_blocks and not workflow.patched("MCP results are compared by their data")
 
 
 async def _hold(late: LateResult) -> None:

@@ -16,6 +16,7 @@ from countermand.saga.model.exception_formatting import as_one_line, for_develop
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.lossy_results import dump_result, load_result
 from countermand.saga.model.masking import masked_for_log, masked_refusal
+from countermand.saga.model.mcp_data import recorded_data
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.serialization import (
     EXACT_VALUE,
@@ -151,9 +152,10 @@ def log_for_saga(warning: str, saga_id: str = "") -> None:
 
 def is_other_result(found: JsonObject, returned: JsonObject) -> bool:
     """Whether a probe's record contradicts a call's result. A field that either lacks, or has as None, does not."""
-    return any(returned.get(name) not in (None, value) for name, value in known_fields(found).items())
+    fields = known_fields(returned)
+    return any(fields.get(name, value) != value for name, value in known_fields(found).items())
 
 
 def known_fields(record: JsonObject) -> JsonObject:
     """The fields to which a recorded result gives a value."""
-    return {name: value for name, value in record.items() if value is not None and name != EXACT_VALUE}
+    return {name: value for name, value in recorded_data(record).items() if value is not None and name != EXACT_VALUE}

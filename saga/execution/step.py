@@ -324,6 +324,8 @@ class SagaStep:
         - A checkout got no response. It may still land, and then ship: its tool declares ``undoable``.
         - An undo that can't be repeated has answered, and its probe has yet to confirm that.
         """
+        if self.stays_unclear:
+            return False
         if self.may_land_late:
             return self.tool.undoable is not None and self.forward.result is None and self.is_residual
         if self.tool.undo_names_effect or self.tool.is_restorable:

@@ -6,8 +6,9 @@ from langchain_core.tools import BaseTool, ToolException
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.mcp_data import data_in
 from countermand.tools.adapters.internals import parse
-from countermand.tools.adapters.mcp_results import data_in, is_mcp_tool
+from countermand.tools.adapters.mcp_results import is_mcp_tool
 from countermand.tools.adapters.saga_tool import SagaTool, content_of, error_in, run_detached
 
 

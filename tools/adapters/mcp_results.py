@@ -1,69 +1,18 @@
-"""The data in the result of an MCP tool, which is what a declaration's functions and ``call_tool`` see.
+"""Recognizes an MCP tool, and records its results. ``saga/model/mcp_data.py`` says what data these have."""
 
-An adapter returns a pair: the blocks for the model, and an artifact with the result's ``structuredContent``::
-
-    the server's tool returns    blocks                        structuredContent               data
-    {"id": 7}                    '{"id": 7}'                   {"id": 7}                       {"id": 7}
-    a sentence and a verdict     "Sorry, that is sold out."    {"success": false}              {"success": False}
-    [{"id": 7}, {"id": 8}]       '{"id": 7}', '{"id": 8}'      {"result": [...]}, or none      [{"id": 7}, {"id": 8}]
-    "Booked"                     "Booked"                      {"result": "Booked"}, or none   "Booked"
-"""
-
-import json
-from contextlib import suppress
 from typing import cast, override
 
 from langchain_core.tools import BaseTool
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel
 
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.mcp_data import STRUCTURED, data_in
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, as_json
 from countermand.tools.results import as_text
-
-_STRUCTURED = "structured_content"
 
 
 def is_mcp_tool(tool: BaseTool) -> bool:
     """Whether a tool has the form that MCP adapters give it: a plain JSON schema, and a pair as its result."""
     return isinstance(tool.args_schema, dict) and tool.response_format == "content_and_artifact"
-
-
-def data_in(result: object) -> object:
-    """The data in an adapter's pair; None if it has no content. Any other value is data already, as a probe's is."""
-    pair = cast("tuple[object, ...]", result) if type(result) is tuple else ()
-    match pair:
-        case (content, {"structured_content": object()} as artifact):
-            return _unwrapped(cast("JsonObject", artifact)[_STRUCTURED], content)
-        case (content, None):
-            return _parsed(content)
-        case _:
-            return cast("object", result)
-
-
-def _unwrapped(structured: JsonValue, content: object) -> object:
-    """The servers' SDKs wrap what is no JSON object. The blocks show whether the tool itself has returned that form."""
-    if isinstance(structured, dict) and structured.keys() == {"result"} and _parsed(content) != structured:
-        return structured["result"]
-    return structured
-
-
-def _parsed(content: object) -> object:
-    """The value of the one block, or the values of several."""
-    blocks = cast("list[object]", content) if isinstance(content, list) else [content]
-    values = [*map(_value_of, blocks)]
-    if len(values) > 1:
-        return values
-    return values[0] if values else None
-
-
-def _value_of(block: object) -> object:
-    match block:
-        case str(text) | {"type": "text", "text": str(text)}:
-            with suppress(ValueError, RecursionError):
-                return json.loads(text)
-            return text
-        case _:
-            return block
 
 
 class McpResultSerializer(AnyResultSerializer):
@@ -74,7 +23,7 @@ class McpResultSerializer(AnyResultSerializer):
         if isinstance(value, tuple | BaseModel):
             return super().record(cast("object", value))
         # A probe has found the data.
-        return super().record(([{"type": "text", "text": as_text(value)}], {_STRUCTURED: as_json(value)}))
+        return super().record(([{"type": "text", "text": as_text(value)}], {STRUCTURED: as_json(value)}))
 
     @override
     def for_declaration(self, returned: object) -> object:

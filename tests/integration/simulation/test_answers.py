@@ -97,6 +97,9 @@ def test_an_undo_that_comes_too_late_is_not_believed(declared, expected):
         pytest.param(52, id="a lookup by values lags behind a success"),
         pytest.param(282, id="a lookup by values lags behind an undo"),
         pytest.param(1030, id="a rollback follows an unclear undo that awaits its recheck"),
+        pytest.param(4939, id="an earlier undo follows the last recheck of an unclear one"),
+        pytest.param(2316, id="a resent MCP call and its probe have the same record in other blocks"),
+        pytest.param(3094, id="a resent MCP call and its probe have the same text in other blocks"),
     ],
 )
 def test_a_seed_that_has_found_a_fault(seed):
