@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
 
-from countermand import CustomerNotice, Limit, Limits, Policy, Principal, Settings, Toolset
+from countermand import CustomerNotice, Limit, Limits, Policy, Principal, SagaState, Settings, Toolset
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.records.search import SagaListItem
@@ -27,6 +27,9 @@ KEYED = {"compensable.undo_by": "key"}
 FENCED = {"compensable.undo_by": "fenced_key"}
 ONE_ATTEMPT = {"max_attempts": 1}
 PROMPT = {"lands_within": MOMENT, "visible_within": MOMENT}
+BELIEVED = {"success": lambda _: True}
+"""Without this, an exact probe is asked after each call."""
+
 NO_ALTERNATIVES = {"alternatives": ()}
 PRICED = {"price": provider.price} | NO_ALTERNATIVES
 
@@ -67,6 +70,10 @@ def restores(*, note: str = "old") -> Callable[[Trial], bool]:
     return lambda trial: (
         bool(trial.account.versions) and trial.account.row == {"what": "old", "note": note, "etag": "1"}
     )
+
+
+def is_undone_and_ends(state: SagaState) -> Callable[[Trial], bool]:
+    return lambda trial: trial.account.undos == ["a"] and trial.report is not None and trial.report.state is state
 
 
 def takes_turns(trial: Trial) -> bool:
@@ -288,6 +295,15 @@ _KEYWORDS = [
     not_for_reads("once_per", "{args.account}", twice, calls("a")),
     not_for_reads("success", lambda _: False, "hold:a, tool:b, hold:c", calls("a", "b"), given={"max_attempts": 1}),
     not_for_reads("refusals", [LookupError], "tool:sold_out", calls("sold_out"), given_effect=FENCED),
+    not_for_reads("partly_done", lambda _: True, "tool:a", leaves()),
+    of_effect(
+        "partly_done",
+        lambda call: call.args["what"] == "a",
+        "tool:a, tool:b",
+        leaves("b"),
+        given={"alternatives": ["what"]},
+        no_subject=OWN_REFUSALS,
+    ),
     not_for_reads(
         "interrupts_first",
         True,
@@ -328,15 +344,31 @@ _DECORATORS = [
     of_effect(
         "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda _: None}
     ),
+    of_effect(
+        "compensable.undo_success",
+        lambda call: call.undo_result == "Cancelled",
+        "tool:a, hold:refused",
+        is_undone_and_ends(SagaState.COMPENSATED),
+        given={"compensable.undo": provider.undo_with_answer},
+    ),
+    of_effect(
+        "compensable.undo_success",
+        lambda call: call.undo_result == "Refunded",
+        "tool:a, hold:refused",
+        is_undone_and_ends(SagaState.NEEDS_ATTENTION),
+        given={"compensable.undo": provider.undo_with_answer},
+    ),
     of_effect("compensable.probe", provider.probe, "tool:lost, hold:refused", leaves()),
     of_effect("compensable.undoable", provider.has_not_shipped, "tool:a, hold:ship, hold:refused", leaves("a", "ship")),
     of_restorable(
         "restorable.undoable", provider.has_not_shipped, "tool:a, hold:ship, hold:refused", leaves("a", "ship")
     ),
-    of_effect("compensable.probe_by", "key", "tool:a", is_not_probed, given={"compensable.probe": provider.probe}),
+    of_effect(
+        "compensable.probe_by", "key", "tool:a", is_not_probed, given={"compensable.probe": provider.probe} | BELIEVED
+    ),
     of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),
     of_irreversible(
-        "irreversible.probe_by", "key", "tool:a", is_not_probed, given={"irreversible.probe": provider.probe}
+        "irreversible.probe_by", "key", "tool:a", is_not_probed, given={"irreversible.probe": provider.probe} | BELIEVED
     ),
     of_restorable(
         "restorable.read",

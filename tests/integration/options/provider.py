@@ -120,6 +120,11 @@ def undo_too_early(call: Call) -> UndoResult:
     return UndoResult(effective=False)
 
 
+def undo_with_answer(call: Call) -> str:
+    undo(call)
+    return "Cancelled"
+
+
 def has_not_shipped(call: Call) -> bool:
     return "ship" not in _account_of(call).effects
 

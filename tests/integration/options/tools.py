@@ -8,9 +8,10 @@ from typing import Any
 
 from langchain_core.tools import StructuredTool, tool
 
-from countermand import FrozenModel, ToolRefused, compensable, irreversible, read_only, restorable
+from countermand import FrozenModel, compensable, irreversible, read_only, restorable
 from tests.integration.options import provider
 from tests.integration.options.provider import Receipt, accounts
+from tests.support.declarations import RAISES
 
 FORMS = ("function", "langchain", "json_schema", "lifespan")
 DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, restorable, irreversible, read_only)}
@@ -70,9 +71,8 @@ def undecorated(name: str, form: str, *, takes_key: bool = False) -> Any:
 def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:
     """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``restorable.read``."""
     keywords = _REQUIRED[kind] | section(options, "") | section(options, kind)
-    if form == "json_schema" and kind != "read_only":
-        # Nothing says that such a tool returns no text.
-        keywords.setdefault("refusals", [ToolRefused])
+    if kind != "read_only":
+        keywords = RAISES | keywords
     takes_key = keywords.get("undo_by") in {"key", "fenced_key"} or "probe_by" in keywords
     return DECORATORS[kind](**keywords)(undecorated(name, form, takes_key=takes_key))
 
