@@ -12,6 +12,7 @@ from langchain_core.tools import BaseTool, tool
 
 from countermand import Call, ToolRefused, compensable, irreversible, read_only
 from countermand.testing import InjectedFault, OfflineModel
+from tests.support.declarations import RAISES
 
 SOON = timedelta(milliseconds=1)
 REGION = ContextVar("region", default="none")
@@ -61,7 +62,7 @@ def booking(agency: Agency, *, sends_key: bool = True, name: str = "book", **dec
         """Book an item."""
         return agency.book(item, idempotency_key if sends_key else None)
 
-    options: dict[str, Any] = {"undo": agency.cancel, "undo_by": "fenced_key", **declared}
+    options: dict[str, Any] = {"undo": agency.cancel, "undo_by": "fenced_key", **RAISES, **declared}
     return compensable(**options)(book)
 
 
@@ -92,7 +93,7 @@ def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
         agency.seats += bool(agency.keys.get(call.key)) if repaired else 1
         agency.cancel(call)
 
-    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
+    return [compensable(undo=cancel, undo_by="fenced_key", **RAISES)(book)]
 
 
 def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -110,7 +111,7 @@ def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseT
             agency.seats = agency.seats + 1 if repaired else before[call.key]
         agency.cancel(call)
 
-    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
+    return [compensable(undo=cancel, undo_by="fenced_key", **RAISES)(book)]
 
 
 def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -149,7 +150,7 @@ def undo_needs_the_result(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     def cancel(call: Call[int]) -> None:
         agency.rows.pop(call.result, None)
 
-    return [booking(agency) if repaired else compensable(undo=cancel)(book)]
+    return [booking(agency) if repaired else compensable(undo=cancel, **RAISES)(book)]
 
 
 def provider_accepts_late_calls(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -186,7 +187,7 @@ def undo_reads_a_modules_variable(agency: Agency, *, repaired: bool) -> list[Bas
         if repaired or remembered_number(call.key):
             agency.cancel(call)
 
-    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
+    return [compensable(undo=cancel, undo_by="fenced_key", **RAISES)(book)]
 
 
 def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 from countermand import Countermand, CountermandError, Money, SagaRolledBack, compensable, read_only
 from countermand.saga.model.toolset import bound
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -158,6 +159,7 @@ def test_a_call_with_a_cost_is_replaced_only_by_a_declared_alternative(sagas: Co
         undo=lambda call: desk.cancel(call.result),
         price=lambda _: Money(amount=1, currency="eur"),
         alternatives=[],
+        **RAISES,
     )(desk.reserve)
 
     with pytest.raises(SagaRolledBack, match=r"declare alternatives=\['what'\]"):

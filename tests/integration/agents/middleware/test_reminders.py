@@ -15,6 +15,7 @@ from countermand import Countermand, Policy, SagaRolledBack, abort_transaction, 
 from countermand.testing import ScriptCall, ScriptedModel, ScriptExpectation, ScriptStep
 from order_desk.handoffs import handoff, next_agent
 from order_desk.reminders import ReminderMiddleware
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk
 
 POLICY = Policy(all_or_none=(("book", "pay"),))
@@ -47,7 +48,7 @@ class Shop(Desk):
     def __init__(self, **options: Any) -> None:
         super().__init__()
 
-        @compensable(undo=lambda call: self.cancel(call.result), **options)
+        @compensable(undo=lambda call: self.cancel(call.result), **RAISES | options)
         def pay(what: str) -> dict[str, int]:
             return self.reserve(what)
 

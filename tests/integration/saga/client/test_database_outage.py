@@ -35,6 +35,7 @@ from countermand.saga.locks.messages import LockRequest
 from countermand.saga.records.shared_database import database_of
 from countermand.saga.workflows.user_workflow import STATUS
 from countermand.testing import until
+from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Scripted, simulated_settings
 
 PER_DAY: dict[str, Any] = {
@@ -64,8 +65,8 @@ class Shop:
             return add(what, step)
 
         free: dict[str, Any] = {"undo": lambda call: self.effects.remove(call.args["what"]), "price": "free"}
-        self.note = compensable(**free)(note)
-        self.buy = compensable(**free | options)(buy)
+        self.note = compensable(**RAISES | free)(note)
+        self.buy = compensable(**RAISES | free | options)(buy)
 
 
 @contextmanager

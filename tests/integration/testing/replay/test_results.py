@@ -18,7 +18,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command
 
-from countermand import Countermand, compensable
+from countermand import Call, Countermand, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 from countermand.testing.replay.bundle import load_bundle
 from countermand.testing.replay.run import replay_bundle
@@ -78,7 +78,10 @@ async def test_a_changed_number_is_an_id_if_the_state_has_a_new_row_under_it(sag
     rows: dict[int, str] = {}
     numbers = count(41)
 
-    @compensable(undo=lambda call: rows.pop(call.result), **RAISES)
+    def cancel(call: Call[int]) -> None:
+        del rows[call.result]
+
+    @compensable(undo=cancel, **RAISES)
     def book(day: str) -> int:
         rows[number := next(numbers)] = day
         return number

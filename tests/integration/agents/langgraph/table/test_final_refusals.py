@@ -121,7 +121,7 @@ def test_a_resumed_node_reads_the_http_response_of_its_refusal(
     body = b'{"code": "no_funds", "client_secret": "hunter2"}' if is_json else b"no_funds: 4242 4242 4242 4242"
     texts: list[str] = []
 
-    @compensable(undo=lambda _: bank.paid.pop(), refusals=errors, alternatives=["card"])
+    @compensable(undo=lambda _: bank.paid.remove(bank.paid[-1]), refusals=errors, alternatives=["card"])
     def pay(card: str) -> str:
         if card == "A":
             respond(body).raise_for_status()
@@ -170,7 +170,7 @@ def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> Non
     body = {"errors": [{"code": "no_funds", "card": "4242 4242 4242 4242"}], "client_secret": "hunter2"}
     seen: list[ProviderError] = []
 
-    @compensable(undo=lambda _: bank.paid.pop(), refusals=(ProviderError,), alternatives=["card"])
+    @compensable(undo=lambda _: bank.paid.remove(bank.paid[-1]), refusals=(ProviderError,), alternatives=["card"])
     def pay(card: str) -> str:
         if card == "B":
             return bank.pay(card)
@@ -200,7 +200,11 @@ def test_a_resumed_node_reads_the_json_of_its_refusal(sagas: Countermand) -> Non
 def test_a_refusal_that_was_returned_is_returned_again(sagas: Countermand, again: str) -> None:
     bank = Bank(["A"])
 
-    @compensable(undo=lambda _: bank.paid.pop(), refusals=[lambda call: not call.result["paid"]], alternatives=["card"])
+    @compensable(
+        undo=lambda _: bank.paid.remove(bank.paid[-1]),
+        refusals=[lambda call: not call.result["paid"]],
+        alternatives=["card"],
+    )
     def pay(card: str) -> dict[str, bool]:
         with suppress(Declined):
             return {"paid": bool(bank.pay(card))}

@@ -30,7 +30,7 @@ class Shop(AgentState[None]):
 
 
 def checkout_at(desk: Desk, **options: Any) -> Any:
-    @compensable(undo=lambda call: desk.cancel(call.result), **options)
+    @compensable(undo=lambda call: desk.cancel(call.result), **RAISES | options)
     @tool
     def checkout(runtime: ToolRuntime[None, Shop]) -> dict[str, int]:
         """Order the cart."""

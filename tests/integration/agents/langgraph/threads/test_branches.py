@@ -495,7 +495,7 @@ def test_a_thread_of_plain_dicts_gets_its_notice_as_a_dict(sagas: Countermand, d
 
 @pytest.mark.parametrize(("decision", "made"), [("approve", ["table", "table"]), ("reject", ["table"])])
 def test_an_edit_asks_before_a_call_that_a_later_message_may_have_cancelled(sagas, desk, decision, made):
-    @compensable(undo=lambda _: desk.cancelled.pop())
+    @compensable(undo=lambda call: desk.cancelled.remove(desk.made.index(call.args["what"])))
     def cancel(what: str) -> None:
         desk.cancelled.append(desk.made.index(what))
 

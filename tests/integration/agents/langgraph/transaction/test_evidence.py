@@ -16,7 +16,6 @@ from pydantic import BaseModel
 
 from countermand import Countermand, SagaRolledBack, ToolRefused, Toolset, compensable, irreversible
 from countermand.tools import ToolDeclarationError
-from tests.support.declarations import RAISES
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 
@@ -108,7 +107,7 @@ def test_an_answer_stands_after_an_undeclared_tool_if_nothing_was_undone(sagas, 
     assert sagas.report(result).state == "partly_compensated"
 
 
-# A tool that returns text.
+# A tool's results.
 
 
 def paying(returns, payments, **options):
@@ -122,9 +121,9 @@ def paying(returns, payments, **options):
 
 
 @pytest.mark.parametrize(
-    "returns", [..., str, Any, str | None, dict | str, Literal["paid", "no"], tuple[str, dict], ToolMessage, Command]
+    "returns", [..., str, Any, str | None, dict, int, Literal["paid", "no"], tuple[str, dict], ToolMessage, Command]
 )
-def test_a_tool_that_may_return_text_is_rejected_before_any_effect(sagas, desk, returns):
+def test_a_tool_without_evidence_is_rejected_before_any_effect(sagas, desk, returns):
     payments = []
     pay = paying(returns, payments)
 
@@ -133,24 +132,24 @@ def test_a_tool_that_may_return_text_is_rejected_before_any_effect(sagas, desk, 
         lambda: Countermand(pay),
         lambda: Toolset(pay),
     ):
-        with pytest.raises(ToolDeclarationError, match=r"'pay' may return text.*success=.*refusals="):
+        with pytest.raises(ToolDeclarationError, match=r"a call of 'pay' has worked.*success=.*refusals="):
             use()
-    with pytest.raises((ToolDeclarationError, SagaRolledBack), match="may return text"), sagas.transaction():
+    with pytest.raises((ToolDeclarationError, SagaRolledBack), match="nothing shows whether"), sagas.transaction():
         pay("seat")
 
     assert (desk.made, payments) == ([], [])
 
 
 def test_the_rejection_names_all_such_tools(sagas, desk):
-    @irreversible(**RAISES)
+    @irreversible
     def mail() -> str: ...
 
-    with pytest.raises(ToolDeclarationError, match="'mail', 'pay' may"):
+    with pytest.raises(ToolDeclarationError, match="'mail', 'pay' has worked"):
         sagas.wrap(desk.agent(tools=[paying(str, []), mail]))
 
 
 def test_a_text_that_its_annotation_denies_is_no_success(sagas, desk):
-    agent = sagas.wrap(desk.agent("book:seat", "pay:seat", tools=[paying(dict, [])]))
+    agent = sagas.wrap(desk.agent("book:seat", "pay:seat", tools=[paying(None, [])]))
 
     with pytest.raises(SagaRolledBack) as rolled_back:
         agent.invoke(GO)
@@ -166,7 +165,7 @@ def test_a_built_in_class_in_refusals_covers_no_subclass(sagas, response, ending
     orders = []
     responses = ["7", response]
 
-    @compensable(undo=lambda _: orders.pop(), refusals=(ValueError,))
+    @compensable(undo=lambda call: orders.remove(call.args["what"]), refusals=(ValueError,))
     def order(what: str) -> int:
         if (body := responses.pop()) is None:
             raise ValueError("try again")
