@@ -1,6 +1,7 @@
 """``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
 
 import json
+import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
@@ -81,6 +82,27 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
 
     assert report.passed, str(report)
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_an_undo_with_an_unclear_answer_is_a_gap_although_it_works(*, is_declared: bool) -> None:
+    agency = Agency()
+
+    def cancel(call: Call) -> str:
+        agency.cancel(call)
+        return "Cancelled"
+
+    def is_cancelled(call: Call) -> bool:
+        return call.undo_result == "Cancelled"
+
+    tools = [booking(agency, undo=cancel, undo_success=is_cancelled if is_declared else None)]
+    report = report_of(agency, tools, faults=[InjectedFault.ROLLBACK])
+
+    assert (report.passed, agency.rows) == (is_declared, {}), str(report)
+    if not is_declared:
+        assert re.search(
+            r"(?s)book\(item='flight'\) is left to a person.*Cancelled.*Declare undo_success=", str(report)
+        )
 
 
 @pytest.mark.nightly
@@ -379,7 +401,7 @@ def test_an_undo_must_keep_what_its_call_has_created_for_later_customers_too(rep
     def state() -> object:
         return {"rows": agency.rows, "groups": [*groups]}
 
-    tools = [compensable(undo=cancel, undo_by="fenced_key")(book)]
+    tools = [compensable(undo=cancel, undo_by="fenced_key", **RAISES)(book)]
     report = report_of(agency, tools, state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert ("have removed something that the second has relied on" in str(report)) != repaired

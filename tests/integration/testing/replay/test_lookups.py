@@ -1,4 +1,4 @@
-"""A call that is stopped before its tool's code runs has no step, and a replay stops it in the same way."""
+"""A replay asks no provider, and still stops or refuses a call as its recorded lookups have."""
 
 from typing import Any
 
@@ -16,11 +16,12 @@ from countermand import (
     Policy,
     Principal,
     ToolRefused,
+    compensable,
     restorable,
 )
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import ALL, recorded
-from tests.support.own_graphs import asks, chain
+from tests.support.own_graphs import Desk, asks, chain
 
 
 def known_price(call: Call) -> Money:
@@ -91,5 +92,53 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
     requests.clear()
 
     replay_bundle(graph, path, ending="compensated", recorded=ALL)
+
+    assert requests == []
+
+
+@pytest.mark.parametrize("declared", [{}, {"refusals": ()}], ids=["only a lookup", "with refusals"])
+@pytest.mark.parametrize("kind", ["restorable", "compensable"])
+@pytest.mark.parametrize(("after", "ending"), [([], "compensated"), (["assign:double"], "committed")])
+async def test_a_call_that_its_lookup_has_refused_is_refused_again(
+    sagas: Countermand, kind: str, declared: dict[str, Any], after: list[str], ending: str
+) -> None:
+    rooms = {"single": "free", "double": "free", "suite": "free"}
+    requests: list[str] = []
+
+    def read(call: Call) -> str:
+        requests.append("read")
+        return rooms[call.args["what"]]
+
+    def write(room: str, value: str) -> None:
+        requests.append(value)
+        rooms[room] = value
+
+    def assign(what: str, idempotency_key: str) -> str:  # noqa: ARG001 - for the probe by key
+        """Assign a room."""
+        if what == "suite":
+            requests.append("declined")
+            return "That one is being painted."
+        write(what, "taken")
+        return "It is yours."
+
+    options: dict[str, Any] = {"lands_within": 0, "locks": "room:{args.what}", "alternatives": ["what"], **declared}
+    if kind == "restorable":
+        declare = restorable(
+            read=read, write=lambda call: write(call.args["what"], call.value), sets=lambda _: "taken", **options
+        )
+    else:
+        declare = compensable(
+            undo=lambda call: write(call.args["what"], "free"),
+            probe=lambda call: read(call) == "taken",
+            probe_by="key",
+            **options,
+        )
+    agent = Desk().agent("assign:single", "assign:suite", *after, tools=[declare(assign)], checkpointer=InMemorySaver())
+    graph = sagas.wrap(agent)
+    path = await recorded(sagas, graph, "Two rooms")
+    assert [room for room, value in rooms.items() if value == "taken"] == (["single", "double"] if after else [])
+    requests.clear()
+
+    replay_bundle(graph, path, ending=ending, recorded=ALL)
 
     assert requests == []

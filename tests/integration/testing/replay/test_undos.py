@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Call, Countermand, CountermandError
+from countermand import Call, Countermand, CountermandError, ToolRefused, compensable
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.agency import Agency, Bug, two_agents
 from tests.integration.testing.replay.recording import ALL, recorded, saved
@@ -59,6 +59,30 @@ async def test_a_broken_undo_fails_the_test(
         replay_bundle(graph, path, state=agency.state)
 
     assert "flight" in agency.rows.values()
+
+
+@pytest.mark.parametrize("last", ["hotel", "car"], ids=["committed", "rolled back"])
+async def test_an_undo_with_an_unclear_answer_fails_the_test(sagas: Countermand, last: str) -> None:
+    rows: list[str] = []
+
+    def cancel(call: Call) -> str:
+        rows.remove(call.args["what"])
+        return "Cancelled"
+
+    @compensable(undo=cancel)
+    def reserve(what: str) -> None:
+        if what == "car":
+            raise ToolRefused("no cars left")
+        rows.append(what)
+
+    graph = sagas.wrap(Desk().agent("reserve:flight", f"reserve:{last}", tools=[reserve], checkpointer=InMemorySaver()))
+    path = await recorded(sagas, graph, "A trip")
+    rows.clear()
+
+    with pytest.raises(AssertionError, match=r"(?s)is left to a person.*Cancelled.*Declare undo_success="):
+        replay_bundle(graph, path, state=rows.copy)
+
+    assert rows == []
 
 
 async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand) -> None:
