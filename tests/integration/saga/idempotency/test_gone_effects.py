@@ -32,6 +32,8 @@ class Restaurant:
         self.hidden_until = 0.0
         self.is_down = False
         options: Any = {"probe": self.find, "visible_within": timedelta(seconds=lag)}
+        # The probe may lag for longer than the recovery deadline of these tests.
+        options["success"] = lambda call: "id" in call.result
 
         @compensable(undo=lambda call: self.tables.pop(call.args["what"], None), once_per="{args.what}", **options)
         def book(what: str) -> dict[str, int]:
