@@ -162,10 +162,11 @@ class _UpdateRestorer:
         before = step.snapshot and step.snapshot.before
         intended = await self.intended(step, args)
         if snapshot.showed_no_change:
-            if before is None and await self._deletes(call_of(args, step)):
+            deletes = await self._deletes(call_of(args, step))
+            if before is None and deletes:
                 return ProbeAnswer.LANDED
             # ``read`` may be blind to what the call has set. That is too weak to contradict the tool's author.
-            may_be_blind = self._is_declared and bool(_unseen_fields(intended, before))
+            may_be_blind = self._is_declared and (not (intended or deletes) or bool(_unseen_fields(intended, before)))
             return ProbeAnswer.UNKNOWN if may_be_blind else ProbeAnswer.NOT_LANDED
 
         current = None if snapshot.after is None else {**(before or {}), **snapshot.after}
