@@ -80,6 +80,7 @@ def tool_for(scenario: str) -> SagaTool:
 
     declare = compensable(
         undo=refund,
+        refusals=(),
         locks="stock" if scenario == "lock" else (),
         price=price if scenario in PRICED else None,
     )

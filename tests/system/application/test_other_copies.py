@@ -42,7 +42,7 @@ class Receipt:
 def by_argument(qty: int = 1) -> None:
     add(-qty)
 
-@compensable(undo=lambda call: add(call.result.units))
+@compensable(undo=lambda call: add(call.result.units), refusals=())
 def by_result(amount: int) -> Hold:
     add(-amount)
     return Hold(amount)

@@ -21,7 +21,7 @@ def book(item: str) -> str:
         raise ToolRefused("it is sold out")
     return item
 
-@compensable(undo=lambda call: None, money="capture")
+@compensable(undo=lambda call: None, money="capture", refusals=())
 def charge() -> Payment:
     """Charge a card."""
     return Payment(amount=Money(amount=1250, currency="usd"))
