@@ -1,12 +1,13 @@
 """Says, for a report, why a step's effect is not known to be gone.
 
-A message may quote an error or an answer after its first colon. ``Residual.for_customer`` cuts that off.
+A message may quote an error after its first colon, or an answer after ``BEFORE_ANSWER``. ``Residual.for_customer`` cuts
+these off.
 """
 
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import JUDGE_THE_UNDO
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
-from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus
+from countermand.saga.model.reports import BEFORE_ANSWER, CompensationStatus, Residual, ResidualStatus
 from countermand.saga.model.types import CallOutcome
 
 
@@ -28,7 +29,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
     name = step.tool.name
     undo = step.tool.undo_name
     error = as_one_line(step.undo.error)
-    answer = f". It answered {step.forward.answer!r}" if step.has_doubtful_answer else ""
+    answer = f"{BEFORE_ANSWER}{step.forward.answer!r}" if step.has_doubtful_answer else ""
     is_being_undone = step.undo.status is CompensationStatus.PENDING
     if step.in_doubt:
         status = ResidualStatus.IN_DOUBT

@@ -298,6 +298,10 @@ class ResidualStatus(StrEnum):
     IN_EFFECT = "in_effect"
 
 
+BEFORE_ANSWER = ". It answered "
+"""In a residual's message, what precedes the answer of a call that is in doubt."""
+
+
 class Residual(FrozenModel):
     """An effect that remains, or may remain, although its saga did not commit.
 
@@ -326,11 +330,10 @@ class Residual(FrozenModel):
         return self.model_copy(update={"message": in_plain_words(self.message)})
 
     def for_customer(self) -> Residual:
-        """The residual without an error or an answer, which follows the first colon, and without others' values."""
-        quotes = {ResidualStatus.FAILED, ResidualStatus.RETRYING, ResidualStatus.IN_DOUBT, ResidualStatus.UNCLEAR}
-        if self.conflict is None and self.status not in quotes:
-            return self
-        return self.model_copy(update={"message": self.message.partition(": ")[0], "conflict": None})
+        """The residual without its call's answer, the error that follows its first colon, and others' values."""
+        quotes_error = {ResidualStatus.FAILED, ResidualStatus.RETRYING, ResidualStatus.UNCLEAR}
+        end = ": " if self.conflict is not None or self.status in quotes_error else BEFORE_ANSWER
+        return self.model_copy(update={"message": self.message.partition(end)[0], "conflict": None})
 
 
 class ApprovalRequest(FrozenModel):

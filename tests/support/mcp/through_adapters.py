@@ -25,7 +25,14 @@ async def main(url: str) -> None:
 
     for name, amount, refusals in (("charge", 5, ()), ("charge_in_words", 5000, (ToolException,))):
         # The shop loses three responses. A fourth attempt would get one, and so hide how the error is classified.
-        declare = compensable(undo=refund, undo_by="fenced_key", max_attempts=3, refusals=refusals)
+        declare = compensable(
+            success=lambda call: "pay-" in str(call.result),
+            undo=refund,
+            undo_success=lambda call: "effective" in call.undo_result,
+            undo_by="fenced_key",
+            max_attempts=3,
+            refusals=refusals,
+        )
         charge = declare(tools[name])
         agent = create_agent(ScriptedModel.calling(name, {"amount": amount}), [charge])
         try:
