@@ -43,6 +43,9 @@ EXAMPLES = list(examples())
 
 
 class Airline:
+    class SoldOut(Exception):
+        pass
+
     def __init__(self) -> None:
         self._booked: dict[str, str] = {}
         self._numbers = count(1)

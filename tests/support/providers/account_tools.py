@@ -26,6 +26,7 @@ def make_charge(account: str) -> ToolSpec[Charge, Charge]:
         return ProbeResult(ProbeAnswer.UNKNOWN)
 
     @compensable(
+        success=lambda _call: True,
         undo=refund_account,
         undo_by="fenced_key",
         probe=find,
