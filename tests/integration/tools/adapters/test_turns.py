@@ -53,7 +53,7 @@ received: list[tuple[str, JsonObject]] = []
 def existing(name: str) -> BaseTool:
     async def call(**args: JsonValue) -> JsonObject:
         received.append((name, args))
-        return {}
+        return {"effective": True} if name == "f_refund" else {}
 
     schema = {"type": "object", **cast("JsonObject", SCHEMAS[name])}
     return StructuredTool(name=name, description=name, args_schema=schema, coroutine=call)
