@@ -83,7 +83,8 @@ def guidance_for(state: SagaState | None, cause: RollbackCause | None, residuals
         parts += [f"anything that {as_title(tool)} has changed" for tool in (cause.undeclared if cause else ())]
         parts = parts or ["what an earlier run has done"]
     is_unclear = any(residual.status is ResidualStatus.UNCLEAR for residual in residuals)
-    remains = f"{'Not known to be undone' if is_unclear else 'Not undone'}: {', '.join(parts)}." if parts else ""
+    heading = "Not known to be undone" if is_unclear else "Not undone"
+    remains = f"{heading}: {', '.join(parts)}." if parts else ""
     return Guidance(meaning=_MEANINGS[state], cause=why, remains=remains, next_step=_NEXT_STEPS[state])
 
 
