@@ -6,6 +6,7 @@ Providers get an idempotency key that is derived from this id: see ``idempotency
 """
 
 import re
+from hashlib import sha256
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -215,3 +216,12 @@ def application_of(task_queue: str) -> str:
     """The name of the application that serves a task queue; the queue's own name if it is no application's."""
     queue = task_queue.removesuffix(BATCH_QUEUE)
     return queue.partition(APPLICATION_QUEUE)[2] or queue
+
+
+def short_reference(saga_id: str) -> str:
+    """Return what a customer reads out to name a saga, such as ``4821-0937-55``. Operators can search for it.
+
+    Digits survive a phone call in any language. Two sagas may share a reference, and a search then finds both.
+    """
+    digits = f"{int(sha256(saga_id.encode()).hexdigest(), 16) % 10**10:010}"
+    return f"{digits[:4]}-{digits[4:8]}-{digits[8:]}"
