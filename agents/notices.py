@@ -2,35 +2,36 @@
 
 After a rollback, the conversation still has the tool's message "booked". So a notice is added to it::
 
-    Your request was not completed (book hotel: the Ritz is full). Undone: book flight (Rome).
-    Nothing remains in effect. Reference: run-4f2a
+    Your request was not completed: the Ritz is full. Not done: book a hotel (Ritz). Undone: book a flight (Rome).
+    Nothing remains in effect. Reference: 4821-0937-55
 
 The model reads that message too, so an effect is named with enough values to tell it from similar ones.
 
 A call that fails halfway is undone at once, and its run goes on. The model's answer then stands, and may leave that
 out. So the reply has a notice beside the answer::
 
-    An attempt did not succeed. Undone: book trip (Porto). Still in effect: book trip (Faro). Reference: run-4f2a
+    An attempt did not succeed. Undone: book a trip (Porto). Still in effect: book a trip (Faro). Reference: …
 """
 
 import asyncio
 import logging
-import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from operator import not_
-from typing import Literal, TypedDict, cast
+from typing import Literal, NamedTuple, TypedDict, cast
 
-from pydantic import Field, JsonValue
+from pydantic import Field
 
+from countermand.agents.plain_words import REFUSALS, name_of_call, plain_values, reason_of, reason_of_refusal
+from countermand.saga.history.described_tools import RequestedCall
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.conflicts import NOT_UNDOABLE
-from countermand.saga.model.exception_formatting import as_one_line, ends_in_json
-from countermand.saga.model.masking import masked, masked_json
+from countermand.saga.model.ids import short_reference
+from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import (
     ApprovalRequest,
     CauseKind,
@@ -44,10 +45,9 @@ from countermand.saga.model.reports import (
     only_watches,
     was_revoked,
 )
-from countermand.saga.model.serialization import leaves_in
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, Principal
-from countermand.saga.records.search import declared_summary
 from countermand.tools import name_index
 
 logger = logging.getLogger("countermand")
@@ -62,7 +62,7 @@ class NoticeEffect(FrozenModel):
     Attributes:
         tool: The tool's name.
         args: The call's arguments, with secrets masked; empty if its saga's history can't be read.
-        description: The tool's ``summary``, or else its name and some values, as in "book flight (Rome, seats 2)".
+        description: The tool's ``summary``, or else what it does and some values: "book a flight (Rome, seats 2)".
     """
 
     tool: str
@@ -78,17 +78,17 @@ class CustomerNotice(FrozenModel):
             in another version of the conversation, as before an edit. With ``attempt_undone``, it has not failed, but
             one of its calls has, and what that call had done was undone.
         earlier: Whether it is about an earlier request than the conversation's last.
-        reason: Why it has failed, in English or in the words of a refusal; empty if a customer could not use it.
+        reason: Why it has failed, in English or in the words of its tool or agent; empty if it has not.
         cancelled: The effects that were undone.
         cancelling: The effects whose undo has not finished.
         remaining: The effects that stay, or whose undo has failed.
         uncertain: The calls that may or may not be in effect.
-        not_done: The refused calls, if the finished ones were kept, or if a refusal has no ``reason`` to show.
+        not_done: The refused calls, if a refusal is the reason, or if the finished ones were kept.
         nothing_remains: Whether all effects are known to be gone. Empty lists alone don't show that.
         others_may_remain: Whether effects may remain that no list has, as those of undeclared tools.
         next_step: Countermand goes on ``cancelling``, or ``checking`` for a late effect; or a person has to ``review``.
         message_ignored: Whether the customer's last message came after the end, and was not acted on.
-        reference: The id that ``countermand saga show`` takes.
+        reference: The saga's id. A customer can read out its ``short_reference``.
         principal: The user and tenant, by which to choose a language.
         thread_id: The id of the thread or the served conversation; empty if there is none.
         report: The saga's report, without the text of any exception.
@@ -111,26 +111,31 @@ class CustomerNotice(FrozenModel):
     thread_id: str
     report: SagaReport
 
+    @property
+    def short_reference(self) -> str:
+        """Ten digits by which an operator finds the saga, as in ``4821-0937-55``."""
+        return short_reference(self.reference)
+
     def in_english(self) -> str:
         """Return the default text."""
         opening = _OPENINGS[self.event].format(request="An earlier request" if self.earlier else "Your request")
         # The reply that has this notice may also confirm a new booking.
         nothing = "Nothing of it" if self.earlier else "Nothing"
         lists = {
+            "Not done": self.not_done,
             "Undone": self.cancelled,
             "Not undone yet": self.cancelling,
             "Still in effect": self.remaining,
             "May or may not be in effect": self.uncertain,
-            "Not done": self.not_done,
         }
         sentences = [
-            f"{opening} ({self.reason})." if self.reason else f"{opening}.",
+            _as_sentence(f"{opening}: {self.reason}" if self.reason else opening),
             *(f"{label}: {_listed(effects)}." for label, effects in lists.items() if effects),
             f"{nothing} remains in effect." if self.nothing_remains else "",
             "Other changes, if there were any, were not undone." if self.others_may_remain else "",
-            _NEXT_STEP_TEXTS[self.next_step],
+            _NEXT_STEP_TEXTS[self.next_step] or ("Please contact us to make sure." if self.uncertain else ""),
             "Your last message came too late, and was not acted on." if self.message_ignored else "",
-            f"Reference: {self.reference}",
+            f"Reference: {self.short_reference}",
         ]
         return " ".join(filter(None, sentences))
 
@@ -237,6 +242,10 @@ _NEXT_STEP_TEXTS: dict[_NextStep, str] = {
 _RENDER_SECONDS = 10
 
 
+def _as_sentence(words: str) -> str:
+    return words if words.endswith(("!", "?", "…", "。")) else f"{words}."
+
+
 def _listed(effects: Sequence[NoticeEffect]) -> str:
     return "; ".join(effect.description for effect in effects)
 
@@ -305,6 +314,20 @@ class NoticeRequest(FrozenModel):
         return "forked" if state is SagaState.COMMITTED else "failed"
 
 
+class RecordedCalls(NamedTuple):
+    """What a saga's history adds to its report, which has no values.
+
+    Attributes:
+        steps: The calls that were sent to their tools.
+        tools: Their declarations.
+        refused: The call whose refusal is the saga's cause. It may never have been sent.
+    """
+
+    steps: Sequence[RecordedStep]
+    tools: Toolset
+    refused: RequestedCall | None = None
+
+
 def untold_undos(report: SagaReport, told: Collection[str] = ()) -> tuple[str, ...]:
     """The keys of the steps whose effects were undone, or should have been. A customer has to learn of these.
 
@@ -335,10 +358,10 @@ _ENDED_FROM_OUTSIDE = {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTOR
 """A cause of these kinds may not know of every undeclared tool that has run."""
 
 
-def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> CustomerNotice:
-    """Collect the facts. ``steps`` supply the calls' values; without them, a call is named by its tool alone."""
+def build_notice(request: NoticeRequest, calls: RecordedCalls) -> CustomerNotice:
+    """Collect the facts. A call that ``calls`` lacks is named without its values."""
     report = request.report
-    lists = _effects_by_list(request, steps, tools)
+    lists = _effects_by_list(request, calls)
 
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
     knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
@@ -347,7 +370,7 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
     return CustomerNotice(
         event=request.event,
         earlier=request.earlier or was_revoked(report),
-        reason=plain_reason(report),
+        reason=_reason(report.cause, calls),
         cancelled=tuple(lists["cancelled"]),
         cancelling=tuple(lists["cancelling"]),
         remaining=tuple(lists["remaining"]),
@@ -359,25 +382,22 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
         message_ignored=request.message_ignored,
         reference=report.id,
         # A notice of an earlier saga is written before the new run has a principal.
-        principal=steps[0].call.principal if steps else request.principal,
+        principal=calls.steps[0].call.principal if calls.steps else request.principal,
         thread_id=request.thread_id,
         report=report.for_customer(),
     )
 
 
-def _effects_by_list(
-    request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset
-) -> dict[str, list[NoticeEffect]]:
+def _effects_by_list(request: NoticeRequest, calls: RecordedCalls) -> dict[str, list[NoticeEffect]]:
     """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
     report = request.report
     is_about_attempt = request.event == "attempt_undone"
     calls_stay = is_about_attempt or report.state is SagaState.COMMITTED or keeps_calls(report)
-    described = _describe_steps(steps, tools)
+    steps, tools, _ = calls
+    described = _describe_steps(calls)
     updates = {step.call.step_key for step in steps if step.snapshot and step.result and not step.showed_no_change}
     list_names: dict[tuple[str, str], str] = {}
     unanswered: set[str] = set()
-    was_refused = report.cause is not None and report.cause.kind is CauseKind.REFUSED
-    names_refusals = keeps_calls(report) or (was_refused and not plain_reason(report))
     # Beside an undone attempt, the finished calls are named too: one that has replaced it may look just like it.
     named = [step for step in report.steps if not is_about_attempt or step.key in request.untold or step.is_finished]
     for step in named:
@@ -388,8 +408,6 @@ def _effects_by_list(
             list_names[step.key, step.tool] = "cancelled"
         elif calls_stay and _may_have_effect(step, tools):
             list_names[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
-        elif names_refusals and step.outcome is CallOutcome.REFUSED and not _is_read(step, tools):
-            list_names[step.key, step.tool] = "not_done"
     list_by_status = _LIST_BY_STATUS
     if any(each.conflict == NOT_UNDOABLE for each in report.residuals):
         # The customer must not be promised a refund for goods that have shipped.
@@ -400,94 +418,81 @@ def _effects_by_list(
     lists = defaultdict[str, list[NoticeEffect]](list)
     for (key, tool), list_name in list_names.items():
         if tool != RESERVE_LIMIT:
-            lists[list_name].append(described.get(key, NoticeEffect(tool=tool, args={}, description=_as_words(tool))))
+            lists[list_name].append(described.get(key) or _effect(tool, {}, tools))
+    # A call may have been refused several times, and may then have succeeded.
+    made = {effect.description for effects in lists.values() for effect in effects}
+    refused = {effect.description: effect for effect in _refused_calls(report, calls, described)}
+    lists["not_done"] = [effect for description, effect in refused.items() if description not in made]
     return lists
 
 
+def _refused_calls(report: SagaReport, calls: RecordedCalls, described: dict[str, NoticeEffect]) -> list[NoticeEffect]:
+    """The calls with effects that were refused, if that is why the saga has ended, or if its other calls stay."""
+    if not (keeps_calls(report) or (report.cause and report.cause.kind in REFUSALS)):
+        return []
+    steps, tools, cause = calls
+    unsent = [cause] if cause and all((step.tool, step.args) != cause for step in steps) else []
+    # The step of a call that was not sent has no values, so the request that has them stands for it.
+    left_out = {call.tool for call in unsent}
+    refused = [
+        described.get(step.key) or _effect(step.tool, {}, tools)
+        for step in report.steps
+        if step.outcome is CallOutcome.REFUSED and (step.key in described or step.tool not in left_out)
+    ]
+    refused += [_effect(call.tool, call.args, tools) for call in unsent]
+    return [effect for effect in refused if effect.tool != RESERVE_LIMIT and not _is_read(effect.tool, tools)]
+
+
 def _may_have_effect(step: StepReport, tools: Toolset) -> bool:
-    was_made = step.outcome is not CallOutcome.REFUSED and not _is_read(step, tools)
+    was_made = step.outcome is not CallOutcome.REFUSED and not _is_read(step.tool, tools)
     return was_made and step.compensation is CompensationStatus.NONE
 
 
-def _is_read(step: StepReport, tools: Toolset) -> bool:
-    tool = tools.find(step.tool)
+def _is_read(name: str, tools: Toolset) -> bool:
+    tool = tools.find(name)
     return tool is not None and tool.effect is EffectKind.READ
 
 
-# Plain words.
-
-_CODE = re.compile(r"://|[{}=]|\w[(\[]|\[['\"]")
-"""Finds a URL, JSON or Python's syntax. Such an argument does not help a customer to recognize a call."""
-
-_WORD_BOUNDARY = re.compile(r"[_.-]+|(?<=[a-z])(?=[A-Z])")
-_IDENTIFIER = re.compile(r"(?<!\S)\w++(?![@-])")
-_NOT_RUN = re.compile(r"^(\S+: )?not run(?:: |, because |, since )")
-_LONG_VALUE = re.compile(r"^(.{30}).+(.{30})$")
-"""Both ends are kept, since paths and ids often differ only in their last characters."""
-
-_VALUES_PER_CALL = 4
+# From calls to their names.
 
 
-def plain_reason(report: SagaReport) -> str:
-    """Why a saga has failed, for its customer; empty if only a developer or an operator could use the reason.
+def describe_for_customer(tool: ToolSpec, args: JsonObject, *, refusal: str = "") -> str:
+    """Name a call as a notice does. With its ``refusal``, say why too: "return a bike (R9): we could not find R9"."""
+    name = name_of_call(tool.name, tool, args)
+    if not refusal:
+        return name
+    return f"{name}: {reason_of_refusal(refusal.removeprefix(f'{tool.name}: '), tool, args, was_sent=True)}"
 
-    The cause's kind decides. What a tool or an agent has said is passed on, whatever its words.
-    """
-    match report.cause:
-        case None:
-            return ""
-        case cause if cause.kind in _ENDED_FROM_OUTSIDE:
-            return ""
-        case RollbackCause(kind=CauseKind.ABORTED, advice=advice) if advice:
-            # Nobody has given up: the graph has ended early, and the message says at which node.
-            return ""
-        case RollbackCause(kind=CauseKind.CANCELLED):
-            return "it was stopped"
-        case cause:
-            message = cause.for_customer(report.id).message.removesuffix(f" (reference: {report.id})")
-    if ends_in_json(message):
-        # The provider's answer has only codes, and no message.
+
+def _reason(cause: RollbackCause | None, calls: RecordedCalls) -> str:
+    """Why a saga has failed, for its customer."""
+    if cause is None:
         return ""
-    called = {step.tool for step in report.steps}
+    # A refusal may begin with its tool's name, also when an agent that gives up quotes it.
+    name, args = calls.refused or RequestedCall(cause.message.partition(": ")[0], {})
+    tool = calls.tools.find(name)
+    if cause.kind not in REFUSALS or not (tool or name_index.is_declared(name)):
+        return reason_of(cause)
+    was_sent = any(step.tool == name and step.outcome is not CallOutcome.DONE for step in calls.steps)
+    return reason_of_refusal(cause.message.removeprefix(f"{name}: "), tool, args, was_sent=was_sent)
 
-    def as_customer_reads(word: re.Match[str]) -> str:
-        is_tool = word[0] in called or name_index.is_declared(word[0])
-        return word[0].replace("_", " ") if is_tool else word[0]
 
-    return _IDENTIFIER.sub(as_customer_reads, _NOT_RUN.sub(r"\1", as_one_line(message))).rstrip(".")
-
-
-def _describe_steps(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, NoticeEffect]:
-    """Describe calls, by their keys: each with its first values, and those in which the calls of its tool differ."""
+def _describe_steps(calls: RecordedCalls) -> dict[str, NoticeEffect]:
+    """Describe the calls that were sent, by their keys."""
     shared: dict[str, set[str]] = {}
-    calls: list[tuple[RecordedStep, JsonObject, list[str]]] = []
-    for step in steps:
-        args = {name: masked_json(value, name) for name, value in step.args.items()}
-        values = [*_plain_values(args)]
+    for step in calls.steps:
+        values = plain_values(step.args)
         shared.setdefault(step.tool, set(values)).intersection_update(values)
-        calls.append((step, args, values))
-
-    described: dict[str, NoticeEffect] = {}
-    for step, args, values in calls:
-        distinctive = [value for value in values[_VALUES_PER_CALL:] if value not in shared[step.tool]]
-        shown = ", ".join(values[:_VALUES_PER_CALL] + distinctive[:_VALUES_PER_CALL])
-        default = f"{_as_words(step.tool)} ({shown})".removesuffix(" ()")
-        description = masked(declared_summary(step, tools) or default)
-        described[step.call.step_key] = NoticeEffect(tool=step.tool, args=args, description=description)
-    return described
+    return {
+        step.call.step_key: _effect(step.tool, step.args, calls.tools, step.result, shared[step.tool])
+        for step in calls.steps
+    }
 
 
-def _plain_values(args: JsonValue) -> Iterator[str]:
-    """Yield the values at any depth of some arguments. A number or a flag means nothing without its field's name."""
-    for name, value in leaves_in(args):
-        if value is True:
-            yield _as_words(name)
-        elif type(value) in {int, float}:
-            yield f"{_as_words(name)} {value}"
-        elif value and not _CODE.search(str(value)):
-            yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
-
-
-def _as_words(name: str) -> str:
-    """``book_flight`` and ``bookFlight`` become "book flight"."""
-    return _WORD_BOUNDARY.sub(" ", name).strip().lower()
+def _effect(
+    name: str, args: JsonObject, tools: Toolset, result: JsonObject | None = None, shared: Collection[str] = ()
+) -> NoticeEffect:
+    description = name_of_call(name, tools.find(name), args, result, shared)
+    return NoticeEffect(
+        tool=name, args={key: masked_json(value, key) for key, value in args.items()}, description=description
+    )

@@ -16,7 +16,12 @@ def release_seat(call: Call) -> None:
 
 
 @compensable(
-    undo=release_seat, undo_by="fenced_key", refusals=(box_office.SeatTaken,), alternatives=["seat"], idempotent=True
+    undo=release_seat,
+    undo_by="fenced_key",
+    refusals=(box_office.SeatTaken,),
+    alternatives=["seat"],
+    idempotent=True,
+    summary="hold on seat {seat}",
 )
 def hold_seat(seat: str, call: StepContext) -> dict[str, int]:
     """Hold a seat, such as A1, and return its price."""
@@ -28,7 +33,14 @@ def refund_card(call: Call) -> None:
     box_office.refund(call.key)
 
 
-@compensable(undo=refund_card, undo_by="fenced_key", approval="always", idempotent=True, refusals=())
+@compensable(
+    undo=refund_card,
+    undo_by="fenced_key",
+    approval="always",
+    idempotent=True,
+    refusals=(),
+    summary="charge for seat {seat}",
+)
 def charge_card(seat: str, call: StepContext) -> str:
     """Charge the customer's card for a seat that is held."""
     box_office.charge(call.key, customer_of(call), box_office.PRICE_CENTS)

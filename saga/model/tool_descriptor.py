@@ -1,9 +1,11 @@
 """A tool's metadata without its code, so that a workflow replays on any worker, even after the tool changes."""
 
+import re
 from dataclasses import fields
+from operator import not_
 from typing import Any, NoReturn, cast
 
-from pydantic import RootModel, TypeAdapter
+from pydantic import Field, RootModel, TypeAdapter
 
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
@@ -23,16 +25,21 @@ _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in 
 
 _FUNCTIONS = ("undo", "undoable", "probe", "price", "owns", "compute_locks")
 
+_END_OF_SENTENCE = re.compile(r"[.!](?:\s+(?=[A-Z])|\s*$)|\n\s*\n")
+_PLAIN_SENTENCE = re.compile(r"(?:[^\W_]|[ '’-]){1,80}")  # noqa: RUF001 - an apostrophe
+"""Without commas: "Book a flight, a hotel or a car" does not say what one call has done."""
+
 NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
 """How ``describe_undo`` describes an irreversible tool."""
 
 
 class ToolDescriptor(StoredModel):
-    """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does."""
+    """A serializable tool: its non-default ``options``, its ``functions`` by name, what it does, and its undo."""
 
     options: JsonObject
     functions: tuple[str, ...]
     undo: str
+    purpose: str = Field(default="", exclude_if=not_)
 
     @property
     def is_readable(self) -> bool:
@@ -51,7 +58,7 @@ class ToolDescriptor(StoredModel):
         for name, value in self.options.items():
             options[name] = _ADAPTERS[name].validate_python(value)
         # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
-        return ToolSpec(description="", args=AnyObject, result=AnyObject, dynamic=True, **options)
+        return ToolSpec(description=self.purpose, args=AnyObject, result=AnyObject, dynamic=True, **options)
 
 
 def describe(tool: ToolSpec) -> ToolDescriptor:
@@ -62,7 +69,16 @@ def describe(tool: ToolSpec) -> ToolDescriptor:
         if value not in (field.default, {}):
             options[field.name] = _ADAPTERS[field.name].dump_python(value, mode="json")
     functions = tuple(name for name in _FUNCTIONS if getattr(tool, name))
-    return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool))
+    return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool), purpose=purpose_of(tool))
+
+
+def purpose_of(tool: ToolSpec) -> str:
+    """What a tool does, as in "book a flight": its description's first sentence, if that is short and only words."""
+    words = _END_OF_SENTENCE.split(tool.description.strip(), maxsplit=1)[0].split()
+    if not _PLAIN_SENTENCE.fullmatch(" ".join(words)) or words == [tool.name]:
+        return ""
+    first, *others = words
+    return " ".join([first.lower() if first.istitle() else first, *others])
 
 
 def describe_undo(tool: ToolSpec) -> str:

@@ -23,6 +23,7 @@ from countermand.saga.model.masking import masked, masked_json, masked_start
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.serialization import kind_of, leaves_in
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
@@ -259,13 +260,14 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
 def declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
     """Fill in a tool's template, such as "Flight to {city}", from a step's arguments and result."""
     tool = tools.find(step.tool)
-    if tool is None or not tool.summary:
-        return None
+    return tool and filled_summary(tool, step.args | (step.result or {}))
 
+
+def filled_summary(tool: ToolSpec, values: JsonObject) -> str | None:
+    """Fill in a tool's template; None if it has none, or names a value that is missing."""
     template = tool.summary
-    values = step.args | (step.result or {})
-    if any(name not in values for name in _PLACEHOLDER.findall(template)):
-        # The template names a field of the result, and a call that failed has no result.
+    if not template or any(name not in values for name in _PLACEHOLDER.findall(template)):
+        # The template may name a field of the result, and a call that failed has no result.
         return None
     return _PLACEHOLDER.sub(lambda placeholder: str(masked_json(values[placeholder[1]], placeholder[1])), template)
 

@@ -119,10 +119,10 @@ class GraphHost:
     @attempt_timeout(timedelta(minutes=1))
     async def write_notice(self, graph: str, request: NoticeRequest) -> str:
         """Return the text of a notice. A worker that lacks the graph writes the default, so that no turn waits."""
-        from countermand.agents.langgraph.transaction.rollback_notices import read_steps  # noqa: PLC0415 - as below
+        from countermand.agents.langgraph.transaction.rollback_notices import read_calls  # noqa: PLC0415 - as below
 
-        steps, tools = await read_steps(activity.client(), request.report)
-        return await render(build_notice(request, steps, tools), self._renderer_of(graph))
+        calls = await read_calls(activity.client(), request.report)
+        return await render(build_notice(request, calls), self._renderer_of(graph))
 
     async def in_own_words(self, turn: TurnInput, result: TurnResult) -> TurnResult:
         """Let the application write a reply to which we would add a remark in English."""

@@ -19,8 +19,9 @@ from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE
 from countermand.agents.langgraph.transaction.message_forms import in_form_of, preceded_by, unanswered_calls
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.models.thinking import without_thinking
-from countermand.agents.notices import NoticeRequest, build_notice, render
-from countermand.saga.history.described_tools import tools_for
+from countermand.agents.notices import NoticeRequest, RecordedCalls, build_notice, render
+from countermand.agents.plain_words import REFUSALS
+from countermand.saga.history.described_tools import call_refused_with, tools_for
 from countermand.saga.history.load import all_steps
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -67,20 +68,24 @@ async def texts_of(
         earlier=earlier,
         untold=untold,
     )
-    # A run without a step may never have connected.
-    steps, tools = await read_steps(await transaction.engine.client(), report) if report.steps else ([], Toolset())
+    # A run without a call may never have connected.
+    has_history = bool(report.steps) or transaction.saga_client.started
+    calls = await read_calls(await transaction.engine.client(), report) if has_history else RecordedCalls([], Toolset())
     # The customer of a served run reads the notice of its turn, which ``GraphHost`` writes.
     renderer = None if transaction.served else transaction.options.notice
-    notice = await render(build_notice(request, steps, tools), renderer)
-    return OutcomeTexts(notice, _details(report, steps))
+    notice = await render(build_notice(request, calls), renderer)
+    return OutcomeTexts(notice, _details(report, calls.steps))
 
 
-async def read_steps(client: Client, report: SagaReport) -> tuple[list[RecordedStep], Toolset]:
-    """Read a saga's calls and their tools from its history, as far as possible. A report has no arguments."""
+async def read_calls(client: Client, report: SagaReport) -> RecordedCalls:
+    """Read a saga's calls and their tools from its history, as far as possible."""
+    calls = RecordedCalls([], Toolset())
     with suppress(TemporalError, CountermandError, TimeoutError):  # The names alone still tell the truth.
         async with asyncio.timeout(_READ_SECONDS):
-            return await all_steps(client, report.id), await tools_for(client, report.id)
-    return [], Toolset()
+            calls = RecordedCalls(await all_steps(client, report.id), await tools_for(client, report.id))
+            if report.cause and report.cause.kind in REFUSALS:
+                return calls._replace(refused=await call_refused_with(client, report.id, report.cause.message))
+    return calls
 
 
 def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:

@@ -18,7 +18,7 @@ from countermand import Call, Countermand, CustomerNotice, PartlyDone, compensab
 from tests.support.own_graphs import GO, THREAD, Obedient, Scripted, chain
 
 FOR_MODEL = "The part of this call that had succeeded has been undone."
-UNDONE = "Undone: book trip (Porto)."
+UNDONE = "Undone: book a flight and a car (Porto)."
 
 
 class Agency:
@@ -88,7 +88,7 @@ def test_the_model_and_the_customer_are_told(sagas, *, declared, cities, state, 
     assert (sagas.report(result).state, agency.booked) == (state, booked)
     assert f"flight booked, but no cars left\n\n{FOR_MODEL}" in refusal
     assert (reply.startswith(opening), UNDONE in reply, reply.endswith("\n\nDone.")) == (True, True, True)
-    assert ("Still in effect: book trip (Faro)." in reply) == bool(booked)
+    assert ("Still in effect: book a flight and a car (Faro)." in reply) == bool(booked)
 
 
 @pytest.mark.parametrize("optional", [False, True])
@@ -152,7 +152,7 @@ def test_a_rollback_names_it_once(sagas):
     *_, answer, notice = sagas.wrap(agency.agent("Faro", "Porto"), on_rollback="return").invoke(GO)["messages"]
 
     assert (agency.booked, answer.text) == ([], "Done.")
-    assert notice.text.count("Undone: book trip (Faro); book trip (Porto).") == 1
+    assert notice.text.count("Undone: book a flight and a car (Faro); book a flight and a car (Porto).") == 1
 
 
 def test_a_kept_run_is_told(sagas):
@@ -164,7 +164,7 @@ def test_a_kept_run_is_told(sagas):
 
     assert (sagas.report(result).state, turn.saga.state, agency.booked) == ("kept", "kept", ["Faro", "Faro"])
     for reply in (result["messages"][-1].text, turn.text):
-        assert reply.count(f"{UNDONE} Still in effect: book trip (Faro).") == 1
+        assert reply.count(f"{UNDONE} Still in effect: book a flight and a car (Faro).") == 1
 
 
 @pytest.mark.parametrize(("optional", "event"), [(False, "failed"), (True, "attempt_undone")])

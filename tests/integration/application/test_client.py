@@ -80,7 +80,7 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
 
     assert LENT == []
     # The operator's reason is for the audit log. A model could repeat it to the customer.
-    assert "was withdrawn. Undone: lend title" in run()[1]
+    assert "was withdrawn. Undone: lend a book" in run()[1]
     *_, before_the_call, _ = graph.get_state_history(THREAD)
     with pytest.raises(SagaRolledBack, match="lent twice"), sagas.transaction():
         graph.invoke(None, before_the_call.config)
@@ -135,7 +135,7 @@ def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Counte
     sagas.revoke(chat.say("Dune").saga.id, by="grace", reason="lent twice")
 
     assert LENT == []
-    assert "was withdrawn. Undone: lend title" in chat.say("Do I have it?").text
+    assert "was withdrawn. Undone: lend a book" in chat.say("Do I have it?").text
 
 
 async def test_a_janitor_without_its_tools_recovers_a_terminated_run(

@@ -93,7 +93,7 @@ def test_an_unclear_answer_is_reported_and_the_rollback_goes_on(sagas: Counterma
     assert (residual.step_no, residual.status) == (2, ResidualStatus.UNCLEAR)
     assert [step.compensation for step in report.steps[:2]] == [CompensationStatus.DONE, CompensationStatus.UNCLEAR]
     assert "undo_success=" in residual.message
-    assert "Undone: book (hotel). May or may not be in effect: book (flight). Reference" in notice
+    assert "Undone: book (hotel). May or may not be in effect: book (flight). Please contact us" in notice
 
 
 def test_the_error_and_the_log_name_the_line_to_add(sagas: Countermand, caplog: pytest.LogCaptureFixture) -> None:

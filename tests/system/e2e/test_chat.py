@@ -203,7 +203,7 @@ async def test_ctrl_c_undoes_the_turn_and_keeps_the_conversation_open(
         await until(lambda: embedded_world.fired(slow))
         terminal.type("\x03")
         await terminal.shows("Stopping this turn")
-        await terminal.shows("Your request was not completed (it was stopped")
+        await terminal.shows("Your request was not completed: it was stopped")
         in_effect = await embedded_world.active_effects()
         await terminal.shows("you> ")
         terminal.type("half a line\x03")

@@ -66,7 +66,7 @@ async def test_sigterm_undoes_the_current_order(commands: Commands, embedded_wor
     ran = await ended(process)
     assert (ran.code, clean(ran)) == (143, True), ran
     assert "Stopping this turn" in ran.err
-    assert ran.out.startswith("Your request was not completed (it was stopped")
+    assert ran.out.startswith("Your request was not completed: it was stopped")
     assert await embedded_world.active_effects() == []
 
 

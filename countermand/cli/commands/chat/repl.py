@@ -32,7 +32,7 @@ from countermand.agents.chat.session_state import MAX_TEXT, AcceptedTurn, SendMe
 from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.withdrawals import WithdrawnSaga, read_withdrawn_saga, roll_back_open_saga
-from countermand.agents.notices import NoticeRequest, build_notice, plain_reason
+from countermand.agents.notices import NoticeRequest, build_notice
 from countermand.cli.commands.chat.display import (
     LiveStepDisplay,
     ask,
@@ -213,11 +213,11 @@ class ChatTerminal:
 
     def _show_later_outcome(self, saga: SagaReport) -> None:
         """Print the default notice. Only a worker has the application's own."""
-        from countermand.agents.langgraph.transaction.rollback_notices import read_steps  # noqa: PLC0415 - slow
+        from countermand.agents.langgraph.transaction.rollback_notices import read_calls  # noqa: PLC0415 - slow
 
         request = NoticeRequest(report=saga, principal=ANONYMOUS, thread_id="", earlier=True)
-        steps, tools = run_in(self._runner, read_steps(self._chat.client, saga))
-        stdout().print(one_line(build_notice(request, steps, tools).in_english()), soft_wrap=True)
+        calls = run_in(self._runner, read_calls(self._chat.client, saga))
+        stdout().print(one_line(build_notice(request, calls).in_english()), soft_wrap=True)
         self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
@@ -371,7 +371,7 @@ class ChatTerminal:
         if cause is None:
             return
         # The answer is written for a customer, so it leaves out the text of exceptions and the advice for developers.
-        is_withheld = cause.for_customer(result.saga.id) != cause or not plain_reason(result.saga)
+        is_withheld = cause.explanation.rpartition(": ")[2].rstrip(".") not in result.text
         has_shown_refusal = any(verdict.verdict == "refused" for verdict in result.verdicts)
         # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback. It then may not
         # name the cause. But if the policy has refused a call, ``_show_refused`` has already shown that.

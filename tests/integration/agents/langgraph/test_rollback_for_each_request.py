@@ -115,7 +115,7 @@ def test_a_notice_says_what_was_kept_and_what_was_not_done(sagas: Countermand) -
         agent.invoke(REQUEST, config("on_request"))
 
     assert hotels.booked == {"A"}
-    assert "Still in effect: book (A). Not done: book (B)." in texts[0]
+    assert "Not done: book (B). Still in effect: book (A)." in texts[0]
 
 
 def test_a_notice_names_a_refused_call_whose_refusal_has_no_words(sagas: Countermand) -> None:
@@ -132,4 +132,4 @@ def test_a_notice_names_a_refused_call_whose_refusal_has_no_words(sagas: Counter
     result = sagas.wrap(chain(hotels.book_a, rent_a_van), on_rollback="return").invoke(REQUEST)
 
     assert hotels.booked == set()
-    assert "was not completed. Undone: book (A). Not done: rent (van)." in result["messages"][-1].text
+    assert "Not done: rent (van). Undone: book (A)." in result["messages"][-1].text

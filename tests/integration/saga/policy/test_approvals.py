@@ -168,7 +168,7 @@ async def test_four_eyes_need_a_known_sender(saga_env: DemoEnv) -> None:
     desk = order_desk(Policy(approvals={"authorize_payment": "always"}, four_eyes=True))
     result = await (await saga_env.start_turn(TEXT, graph=desk)).result()
 
-    assert "the user is unknown" in result.text
+    assert "the user is unknown" in str(result.saga.cause)
     assert await saga_env.world.active_effects() == []
 
 

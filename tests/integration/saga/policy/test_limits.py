@@ -62,7 +62,7 @@ async def count_reservations(env: DemoEnv) -> int:
         ({"saga": usd(18499)}, "it costs 185.00 USD, but the limit per request leaves 184.99 USD"),
         ({"session": Limit(count=0)}, "the limit of 0 purchases per session is reached"),
         ({"day": usd(100)}, "leaves 1.00 USD, and this costs 185.00 USD"),
-        ({"day": Limit(money=Money(amount=10**9, currency="eur"))}, "can't be applied to a price of 185.00 USD"),
+        ({"day": Limit(money=Money(amount=10**9, currency="eur"))}, "we could not carry it out"),
     ],
 )
 async def test_an_order_above_a_limit_is_refused_with_the_reason(

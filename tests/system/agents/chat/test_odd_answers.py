@@ -174,7 +174,7 @@ async def test_an_effect_before_a_failed_model_call_is_undone(saga_env: DemoEnv,
     result = await saga_env.chat(model=script(pay()), graph=CLERK).say("Pay")
 
     assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
-    assert result.text.startswith("Your request was not completed (the model call failed")
+    assert result.text.startswith("Your request was not completed: our assistant was not available")
 
 
 @pytest.mark.parametrize("finish", ["length", "max_tokens", "content_filter", "error"])

@@ -45,7 +45,7 @@ async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv
     assert (await talk.say("commit_transaction")).ending is TurnOutcome.NO_EFFECT
     context = await settled_context(saga_env.client, talk.chat.session)
     texts = [str(message["content"]) for message in context.messages]
-    assert "was not completed (no reply came by" in texts[texts.index("commit_transaction") - 1]
+    assert "was not completed: no reply came by" in texts[texts.index("commit_transaction") - 1]
 
 
 async def test_stopping_a_later_turn_or_closing_the_session_undoes_all(saga_env: SagaEnv) -> None:

@@ -167,4 +167,4 @@ async def test_a_turn_stopped_after_its_point_of_no_return_leaves_no_open_calls(
 
     assert result.saga.state is SagaState.NEEDS_ATTENTION
     assert open_calls(result.messages) == []
-    assert result.text.startswith("Your request was not completed (changed my mind). Still in effect")
+    assert result.text.startswith("Your request was not completed: changed my mind. Still in effect")

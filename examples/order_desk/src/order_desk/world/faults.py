@@ -76,7 +76,7 @@ class Fault(FaultRequest):
             message = "The card was declined. Use another card."
             error = ApiError(402, "card_declined", message, type="card_error", decline_code="declined_by_fault")
         elif self.kind == "decline":
-            error = ApiError(409, "declined_by_fault", f"{self.operation}: declined.")
+            error = ApiError(409, "declined_by_fault", "The provider has declined it.")
         else:
             status = int(self.kind.removeprefix("http_"))
             error = ApiError(status, "fault", f"{HTTPStatus(status).phrase}.", type="api_error")

@@ -22,6 +22,7 @@ from countermand import (
 from countermand.runtime.databases import log_location
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.receipt_checks import read_leaf
+from countermand.saga.model.ids import short_reference
 from countermand.saga.model.masking import SECRET
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.servers.web.saga_detail import read_view
@@ -77,7 +78,7 @@ async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -
     turn = await chat.asay("a seat")
 
     view = await read_view(await sagas.client(), turn.saga.id)
-    assert f"Reference: {turn.saga.id}" in turn.text
+    assert f"Reference: {short_reference(turn.saga.id)}" in turn.text
     assert INTERNAL not in f"{turn.text} {view.shown(with_errors=False)}"
     assert INTERNAL in str(view.shown(with_errors=True))
 

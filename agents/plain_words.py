@@ -1,0 +1,172 @@
+"""Calls and causes in words for a customer, who knows nothing of tools, arguments or sagas.
+
+A call is named by what its tool declares: the ``summary``, or else the first sentence of the description.
+
+A reason is somebody's own words, unchanged, or else ours::
+
+    the tool has refused, or the agent has given up      "no cars left"
+    Countermand has refused, in words for the model      "we could not find R999"
+    anything else, by the kind of its cause              "we had a technical problem"
+"""
+
+import re
+from collections.abc import Collection, Iterator
+
+from pydantic import JsonValue
+
+from countermand.saga.model.exception_formatting import (
+    NOT_AVAILABLE,
+    as_one_line,
+    ends_in_json,
+    without_detail,
+    without_json,
+)
+from countermand.saga.model.lock_names import arguments_in
+from countermand.saga.model.masking import masked, masked_json
+from countermand.saga.model.reports import CauseKind, RollbackCause
+from countermand.saga.model.serialization import leaves_in
+from countermand.saga.model.tool_descriptor import purpose_of
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import JsonObject
+from countermand.saga.records.search import filled_summary
+from countermand.tools import name_index
+
+_CODE = re.compile(r"://|[{}=]|\w[(\[]|\[['\"]")
+"""Finds a URL, JSON or Python's syntax. Such an argument does not help a customer to recognize a call."""
+
+_WORD_BOUNDARY = re.compile(r"[_.-]+|(?<=[a-z])(?=[A-Z])")
+_LONG_VALUE = re.compile(r"^(.{30}).+(.{30})$")
+"""Both ends are kept, since paths and ids often differ only in their last characters."""
+
+_VALUES_PER_CALL = 4
+
+
+def name_of_call(
+    name: str, tool: ToolSpec | None, args: JsonObject, result: JsonObject | None = None, shared: Collection[str] = ()
+) -> str:
+    """Name a call by its tool's summary, or else as in "book a flight (Rome, seats 2)".
+
+    Its first values are shown, and later ones unless they are ``shared`` by all calls of its tool.
+    """
+    if tool and (summary := filled_summary(tool, args | (result or {}))):
+        return masked(summary)
+    values = plain_values(args)
+    distinctive = [value for value in values[_VALUES_PER_CALL:] if value not in shared]
+    shown = ", ".join(values[:_VALUES_PER_CALL] + distinctive[:_VALUES_PER_CALL])
+    # A customer has to learn what remains in effect, even if its tool has nothing but a name.
+    action = (tool and purpose_of(tool)) or _as_words(name)
+    return masked(f"{action} ({shown})" if shown else action)
+
+
+def plain_values(args: JsonObject) -> list[str]:
+    """The values at any depth of some arguments, without secrets and code."""
+    return [*_as_texts(masked_json(args))]
+
+
+def _as_texts(args: JsonValue) -> Iterator[str]:
+    for name, value in leaves_in(args):
+        # A number or a flag means nothing without its field's name.
+        if value is True:
+            yield _as_words(name)
+        elif type(value) in {int, float}:
+            yield f"{_as_words(name)} {value}"
+        elif value and not _CODE.search(str(value)):
+            yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
+
+
+def _as_words(name: str) -> str:
+    """``book_flight`` and ``bookFlight`` become "book flight"."""
+    return _WORD_BOUNDARY.sub(" ", name).strip().lower()
+
+
+# Reasons.
+
+REFUSALS = frozenset({CauseKind.REFUSED, CauseKind.NO_EFFECT, CauseKind.ABORTED})
+"""The message of a cause of these kinds may be the refusal of a call."""
+
+_TECHNICAL_PROBLEM = "we had a technical problem"
+_INTERRUPTED = "it was interrupted"
+_NOT_POSSIBLE = "we could not carry it out"
+
+_REASONS = {
+    CauseKind.REFUSED: _NOT_POSSIBLE,
+    CauseKind.NO_EFFECT: _NOT_POSSIBLE,
+    CauseKind.UNAVAILABLE: _TECHNICAL_PROBLEM,
+    CauseKind.UNKNOWN: "we did not get a confirmation",
+    CauseKind.CANCELLED: "it was stopped",
+    CauseKind.TERMINATED: _INTERRUPTED,
+    CauseKind.RESTORED: _INTERRUPTED,
+    # Its message is for the audit log, and the notice's first words say what has happened.
+    CauseKind.REVOKED: "",
+    CauseKind.ABORTED: "our assistant could not finish it",
+    CauseKind.CHECK: "the result did not pass our checks",
+    CauseKind.NOT_COMMITTED: _INTERRUPTED,
+    CauseKind.EXPIRED: "it was not confirmed in time",
+    CauseKind.LIMIT: "it was too long or too large for us",
+    CauseKind.POLICY: "a necessary part of it was missing",
+    CauseKind.MODEL: "our assistant was not available",
+    CauseKind.INVALID: _TECHNICAL_PROBLEM,
+    CauseKind.ERROR: _TECHNICAL_PROBLEM,
+    CauseKind.BUG: _TECHNICAL_PROBLEM,
+}
+
+_OWN_REFUSALS = {
+    r"not run: (nothing was found for|this user has no such object|\S+ .+ was not returned by a tool)": (
+        "we could not find {object}"
+    ),
+    r"not run: (?P<words>the approval .+|the limit of \d.+|it costs .+)": "{words}",
+    r"not run: \S+ may be called \d": "it would exceed a limit",
+    r"not run(: the same request may still|, because .+ may have had its)": "the same request may still be in effect",
+    r"busy: ": "we are busy with another request for it, so please try again later",
+    re.escape(NOT_AVAILABLE): _TECHNICAL_PROBLEM,
+    r"not run\b|the script failed: ": _NOT_POSSIBLE,
+}
+"""How Countermand's own refusals begin, and what a customer reads instead. The first that matches counts.
+
+Histories keep a refusal only as its text.
+"""
+
+_IDENTIFIER = re.compile(r"\w+(?:_|(?<=[a-z])[A-Z])\w+")
+"""A name that can't be taken for a word, such as ``book_hotel`` or ``hotelId``."""
+
+
+def reason_of(cause: RollbackCause) -> str:
+    """Why a saga has failed, unless the refusal of a call says that."""
+    # With advice, nobody has given up: the graph has ended early, and the message says at which node.
+    has_agents_words = cause.kind is CauseKind.ABORTED and not cause.advice
+    # These messages say by when the customer had to reply, or that they need a new conversation.
+    is_about_conversation = cause.kind is CauseKind.EXPIRED and cause.step_no is None
+    own = _in_place_of_own(cause.message, None, {}) if cause.kind in REFUSALS else ""
+    words = _words_for_people(cause.message) if has_agents_words or is_about_conversation else ""
+    return own or words or _REASONS[cause.kind]
+
+
+def reason_of_refusal(refusal: str, tool: ToolSpec | None, args: JsonObject, *, was_sent: bool) -> str:
+    """Why a call was refused. If it never ``was_sent`` to its tool, the words can't be that tool's."""
+    if reason := _in_place_of_own(refusal, tool, args):
+        return reason
+    return (_words_for_people(refusal, parameters=args) or "it was declined") if was_sent else _NOT_POSSIBLE
+
+
+def _in_place_of_own(refusal: str, tool: ToolSpec | None, args: JsonObject) -> str:
+    """What a customer reads for one of Countermand's own refusals; empty for any other."""
+    for beginning, reason in _OWN_REFUSALS.items():
+        if found := re.match(beginning, as_one_line(without_detail(refusal))):
+            return reason.format(object=_object_of(tool, args), **found.groupdict()).rstrip(".")
+    return ""
+
+
+def _words_for_people(message: str, parameters: Collection[str] = ()) -> str:
+    """A tool's or an agent's words; empty if they are data, or name a tool or a parameter, and so address a model."""
+    words = without_json(without_detail(message))
+    names_code = any(name in parameters or name_index.is_declared(name) for name in _IDENTIFIER.findall(words))
+    return "" if names_code or ends_in_json(words) else as_one_line(words).rstrip(".")
+
+
+def _object_of(tool: ToolSpec | None, args: JsonObject) -> str:
+    """What a call is about: the arguments that its tool declares to be ids, or by which it locks its object."""
+    paths = [*tool.argument_ids, *(path for lock in tool.locks for path in arguments_in(lock))] if tool else []
+    named = {name: args[name] for path in paths if (name := path.partition(".")[0]) in args}
+    values = plain_values(named or args)
+    # Of several values, nothing says which one was wrong.
+    return values[0] if len(values) == 1 else "what you named"
