@@ -117,7 +117,7 @@ async def test_a_model_that_corrects_its_mistake_places_exactly_one_order(saga_e
 async def test_a_model_that_charges_twice_charges_once_and_is_undone(saga_env: DemoEnv, graph: ChatGraph) -> None:
     result = await saga_env.chat(model="stub:twice", graph=graph).say(TEXT, confirmed=True)
 
-    assert "authorize payment may be called 1 times" in result.text
+    assert "it would exceed a limit" in result.text
     assert (await saga_env.world.operations()).count("payments.authorize") == 1
     assert await saga_env.world.active_effects() == []
 
@@ -149,7 +149,7 @@ async def test_a_turn_that_reads_without_end_is_stopped_although_it_is_summarize
     read = calls(("read_mail", {"sender": "ada@example.com"}))
     result = await saga_env.chat(graph=reader, model=script(*[read] * 20)).say("read it again and again")
 
-    assert "stopped after 8 model calls" in result.text
+    assert "stopped after 8 model calls" in str(result.saga.cause)
     assert len(result.saga.steps) == 8
     assert await saga_env.world.ledger() == []
 

@@ -133,7 +133,7 @@ async def test_an_unreachable_provider_ends_the_turn_with_one_line(
 
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.MODEL
-    assert "the model call failed" in result.text
+    assert "our assistant was not available" in result.text
     assert await saga_env.world.ledger() == []
 
 
