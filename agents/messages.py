@@ -62,11 +62,13 @@ class NoticeKind(StrEnum):
         ROLLBACK: The report of a turn that did not commit.
         SETTLEMENT: How a rollback has ended, if that was after its turn.
         EDIT: What remains of the messages that an edit has withdrawn.
+        QUESTION: A question for a yes or a no, before the reply that the model has to read.
     """
 
     ROLLBACK = "rollback"
     SETTLEMENT = "settlement"
     EDIT = "edit"
+    QUESTION = "question"
 
 
 _NOTICE = "countermand_notice"

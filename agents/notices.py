@@ -158,6 +158,50 @@ class CustomerApproval(FrozenModel):
     principal: Principal
 
 
+class CustomerChoice(FrozenModel):
+    """The question of ``optional="ask"``: whether to keep the rest of a request after a refusal.
+
+    Attributes:
+        reason: Why a call was refused, as in ``CustomerNotice``.
+        not_done: The refused calls.
+        done: The effects that a yes keeps, and a no undoes.
+        goes_on: Whether the run has more to do after a yes: an irreversible call is waiting.
+        is_irreversible: Whether some of those effects can't be undone.
+        english: The default text.
+        principal: The user and tenant, by which to choose a language.
+    """
+
+    reason: str
+    not_done: tuple[NoticeEffect, ...]
+    done: tuple[NoticeEffect, ...]
+    goes_on: bool
+    is_irreversible: bool
+    english: str
+    principal: Principal
+
+    @classmethod
+    def about(cls, kept: CustomerNotice, *, goes_on: bool, is_irreversible: bool) -> CustomerChoice:
+        """Ask about the effects that remain according to a notice."""
+        opening = "A part of your request could not be done"
+        sentences = [
+            f"{opening} ({kept.reason})." if kept.reason else f"{opening}.",
+            f"Not done: {_listed(kept.not_done)}." if kept.not_done else "",
+            f"Done so far: {_listed(kept.remaining)}." if kept.remaining else "",
+            "Some of that can't be undone." if is_irreversible else "",
+            "Shall I go on with the rest, or undo it?" if goes_on else "Shall I keep the rest, or undo it?",
+            f"Please answer yes to {'go on' if goes_on else 'keep it'}, or no to undo it.",
+        ]
+        return cls(
+            reason=kept.reason,
+            not_done=kept.not_done,
+            done=kept.remaining,
+            goes_on=goes_on,
+            is_irreversible=is_irreversible,
+            english=" ".join(filter(None, sentences)),
+            principal=kept.principal,
+        )
+
+
 @dataclass(frozen=True)
 class YesNoQuestion:
     """The question of a text approval, with the words that answer it. Their case and a final "." or "!" don't count.
@@ -216,11 +260,13 @@ class CustomerTexts(TypedDict, total=False):
     Attributes:
         notice: Writes what was undone, and what remains.
         approval: Writes the question of a text approval: a ``YesNoQuestion``, or a text that takes English answers.
+        keep: Writes the question of ``optional="ask"``, in the same way.
         reply: Writes a reply of a served chat that is cut, or not final.
     """
 
     notice: Callable[[CustomerNotice], str]
     approval: Callable[[CustomerApproval], str | YesNoQuestion]
+    keep: Callable[[CustomerChoice], str | YesNoQuestion]
     reply: Callable[[CustomerReply], str]
 
 
@@ -277,7 +323,8 @@ async def in_own_words[T, TextT: str | YesNoQuestion](
     try:
         # The function may block, as when it looks up its user's language.
         text = await asyncio.wait_for(asyncio.to_thread(write, facts), _RENDER_SECONDS)
-        shown = text.text if isinstance(text, YesNoQuestion) and isinstance(facts, CustomerApproval) else text
+        is_question = isinstance(facts, CustomerApproval | CustomerChoice)
+        shown = text.text if isinstance(text, YesNoQuestion) and is_question else text
         if isinstance(shown, str) and shown.strip():
             return text
         logger.error("saga %s: the notice function returned no text, so the default is used", saga_id)

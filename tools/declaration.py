@@ -189,6 +189,8 @@ def _check_combinations(tool: ToolSpec, options: Mapping[str, object]) -> None:
     for option, needed in _NEEDS.items():
         if options.get(option) and not options.get(needed):
             raise ToolDeclarationError(f"{name}: {option}= needs {needed}= too")
+    if tool.optional == "ask" and tool.effect is EffectKind.READ:
+        raise ToolDeclarationError(f"{name}: the refusal of a read undoes nothing: remove optional='ask'")
     if tool.name in tool.formerly:
         raise ToolDeclarationError(f"{name}: formerly is {tool.formerly!r}: pass the other names that it has had")
 

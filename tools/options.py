@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictI
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import ListedEffect, MoneyMove, ProbeBy
+from countermand.saga.model.types import OptionalMode
 from countermand.tools.call import Call
 from countermand.tools.callbacks import Function
 from countermand.tools.type_hints import signature_of
@@ -72,6 +73,7 @@ class ToolOptions(TypedDict, total=False):
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline.
         optional: Whether a run may commit after a refusal or an outage of this tool; by default, only if it reads.
+            With ``ask``, the customer decides whether to keep the run's other effects.
         after: The tools whose calls in the same message must succeed before this one starts.
         provider: The account whose rate in ``COUNTERMAND_PROVIDER_RATES`` the tool shares.
         formerly: The tool's names in earlier releases, the oldest first.
@@ -89,7 +91,7 @@ class ToolOptions(TypedDict, total=False):
 
     timeout: Annotated[_Duration, Field(gt=timedelta())] | None
     max_attempts: Annotated[int, Field(ge=1)] | None
-    optional: bool | None
+    optional: OptionalMode | None
     after: Sequence[_Name]
     provider: _Name | None
     formerly: _Name | Sequence[_Name]

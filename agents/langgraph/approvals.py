@@ -10,7 +10,7 @@ of its call. A resumed run takes the decisions from its input, and passes each t
 Many chat servers show an interrupt's value as text, and resume it with whatever their user writes next::
 
     May I go ahead? Refund (order: "A1"). This can't be undone. Please answer yes or no.
-    > what does it cost?        approves nothing: the call asks again
+    > what does it cost?        approves nothing: the model reads these words as the call's result
     > yes                       approves this call
 
 A plain yes names no call, so a thread must list only the request that it would approve. A run therefore raises one text
@@ -29,7 +29,14 @@ from pydantic import BaseModel, Field
 
 from countermand.agents.langgraph.internals import is_unaddressed_answer, names_interrupts, new_interrupt
 from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, first_difference
-from countermand.agents.notices import CustomerApproval, NoticeRenderer, as_answers, in_own_words, texts_in
+from countermand.agents.notices import (
+    CustomerApproval,
+    NoticeRenderer,
+    YesNoQuestion,
+    as_answers,
+    in_own_words,
+    texts_in,
+)
 from countermand.saga.model.exception_formatting import as_title
 from countermand.saga.model.quoting import quoted_fields, quoted_value
 from countermand.saga.model.reports import ApprovalRequest
@@ -89,11 +96,13 @@ class ApprovalResponse(BaseModel):
 class ApprovalRequestRef(FrozenModel):
     """Identifies a request for approval: by its ``id``, and the ``digest`` of the call that it shows.
 
-    ``yes`` and ``no`` are the application's words for a text approval. Another process may get the answer.
+    A text approval has its ``text``, and the application's words for ``yes`` and ``no``. Another process may get the
+    answer.
     """
 
     id: str
     digest: str
+    text: str = Field(default="", exclude_if=not_)
     yes: tuple[str, ...] = Field(default=(), exclude_if=not_)
     no: tuple[str, ...] = Field(default=(), exclude_if=not_)
 
@@ -109,7 +118,7 @@ class ApprovalRequestRef(FrozenModel):
         return (_ID_PREFIX + digits)[:_ID_LENGTH]
 
     def decision_among(self, answers: Mapping[str, ApprovalAnswer]) -> ReviewDecision | EditDecision | None:
-        """Read the answer to this request. A text that is no plain yes or no decides nothing: the call asks again."""
+        """Read the answer to this request. A text that is no plain yes or no decides nothing."""
         answer = answers.get(self.interrupt_id)
         if not isinstance(answer, str):
             return answer
@@ -119,12 +128,36 @@ class ApprovalRequestRef(FrozenModel):
                 return ReviewDecision(type="approve" if word in yes else "reject")
         return None
 
+    def words_among(self, answers: Mapping[str, ApprovalAnswer]) -> str:
+        """What a person has written in reply to this request; empty if nothing."""
+        answer = answers.get(self.interrupt_id)
+        return answer.strip() if isinstance(answer, str) else ""
+
+    def asks_same_as(self, other: ApprovalRequestRef) -> bool:
+        """Whether two requests show the same call in the same words, and so with the same price and warnings."""
+        return (self.digest, self.text) == (other.digest, other.text)
+
 
 class AnsweredApproval(FrozenModel):
     """A person's decision, with the approval request that it applies to."""
 
     question: ApprovalRequestRef
     decision: ReviewDecision | EditDecision
+
+
+@dataclass
+class CustomerReplies:
+    """What the input of a run has said beyond its decisions. After a crash, the calls simply ask again.
+
+    Attributes:
+        words: A reply that is neither yes nor no, and that the model is to read.
+        waiting: The identities of the calls that were waiting then, which get those words in place of an approval.
+        approved: The question that has got a yes after its call had ended. That yes covers one equal call.
+    """
+
+    words: str = ""
+    waiting: frozenset[str] = frozenset()
+    approved: ApprovalRequestRef | None = None
 
 
 @dataclass
@@ -173,13 +206,21 @@ def is_text_approval(interrupt: Interrupt) -> bool:
 
 def interrupt_for(approval: ApprovalRequest) -> Interrupt:
     """The interrupt that asks a person for an approval."""
-    request_ref = ApprovalRequestRef.about(approval)
-    request = {
-        "action_requests": [{"name": approval.tool, "args": approval.args, "description": _describe(approval)}],
-        "review_configs": [{"action_name": approval.tool, "allowed_decisions": ["approve", "edit", "reject"]}],
-        "approval": request_ref.model_dump(),
+    request = ApprovalRequestRef.about(approval)
+    allowed = ["approve", "edit", "reject"]
+    return review_interrupt(request, approval.tool, approval.args, _describe(approval), allowed=allowed)
+
+
+def review_interrupt(
+    request: ApprovalRequestRef, action: str, args: JsonObject, description: str, *, allowed: list[str]
+) -> Interrupt:
+    """An interrupt in the format of LangChain's human-in-the-loop middleware."""
+    value = {
+        "action_requests": [{"name": action, "args": args, "description": description}],
+        "review_configs": [{"action_name": action, "allowed_decisions": allowed}],
+        "approval": request.model_dump(include={"id", "digest"}),
     }
-    return new_interrupt(request, request_ref.interrupt_id, ApprovalResponse)
+    return new_interrupt(value, request.interrupt_id, ApprovalResponse)
 
 
 async def text_interrupt_for(
@@ -206,11 +247,17 @@ async def text_interrupt_for(
         principal=principal,
     )
     own = await in_own_words(facts, texts_in(renderer).get("approval"), facts.english, approval.id.rpartition(":")[0])
-    request = ApprovalRequestRef.about(approval)
-    if isinstance(own, str):
-        return Interrupt(own, request.interrupt_id), request
-    words = {"yes": as_answers(own.yes), "no": as_answers(own.no)}
-    return Interrupt(own.text, request.interrupt_id), request.model_copy(update=words)
+    return as_text(own, ApprovalRequestRef.about(approval))
+
+
+def as_text(question: str | YesNoQuestion, request: ApprovalRequestRef) -> tuple[Interrupt, ApprovalRequestRef]:
+    """The interrupt whose value is a question, and the request with the words that answer it."""
+    if isinstance(question, str):
+        request = request.model_copy(update={"text": question})
+    else:
+        words = {"yes": as_answers(question.yes), "no": as_answers(question.no)}
+        request = request.model_copy(update={"text": question.text, **words})
+    return Interrupt(request.text, request.interrupt_id), request
 
 
 def _question(approval: ApprovalRequest, summary: str) -> str:

@@ -22,7 +22,7 @@ from countermand.agents.langgraph.tool_arguments import parameters_of
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import EffectKind
+from countermand.saga.model.types import EffectKind, OptionalMode
 from countermand.tools import name_index
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.saga_tool import DECLARED, SagaTool
@@ -189,9 +189,12 @@ class GraphTools:
             return [tool.placeholder]
         return [tool.definition.tool] if isinstance(tool, SagaTool) else []
 
-    def is_optional(self, name: str, *, in_subgraph: bool) -> bool:
-        """Whether every tool that a name may mean is declared ``optional``."""
-        return {tool.optional for tool in self.declarations(name, in_subgraph=in_subgraph)} == {True}
+    def optional_of(self, name: str, *, in_subgraph: bool) -> OptionalMode | None:
+        """The option ``optional``, if every tool that a name may mean has the same."""
+        declared: set[OptionalMode | None] = {
+            tool.optional for tool in self.declarations(name, in_subgraph=in_subgraph)
+        }
+        return declared.pop() if len(declared) == 1 else None
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""

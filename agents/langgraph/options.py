@@ -147,7 +147,7 @@ class TransactionOptions:
             "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
             "notice": (
                 is_renderer,
-                "a function that returns a text, or a dict of those for notice, approval and reply",
+                "a function that returns a text, or a dict of those for notice, approval, keep and reply",
             ),
             "reads": (_are_names, names),
             "may_end_early": (_are_names, names),

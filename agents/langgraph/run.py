@@ -19,7 +19,7 @@ from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast, override
+from typing import Any, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
@@ -27,50 +27,40 @@ from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.constants import END
 from langgraph.errors import GraphDrained
-from langgraph.types import Interrupt
+from langgraph.types import Command, Interrupt
 
+from countermand.agents.langgraph.approvals import decisions_in
 from countermand.agents.langgraph.calls.scope import CallScope
-from countermand.agents.langgraph.internals import CHECKPOINTER, awaited_nodes, configured, is_pause
+from countermand.agents.langgraph.internals import CHECKPOINTER, awaited_nodes, configured, is_pause, pending_interrupts
 from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.table.open_question import undecided_call
 from countermand.agents.langgraph.task_positions import PositionSegment
-from countermand.agents.langgraph.threads.branches import TurnEnd
+from countermand.agents.langgraph.threads import last_question
 from countermand.agents.langgraph.threads.checkpointer import GuardedCheckpointer
 from countermand.agents.langgraph.threads.commit_checks import check_result, needs_check
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RequestDeduplicator, RunArguments
 from countermand.agents.langgraph.threads.resume_after_deploy import check_release
-from countermand.agents.langgraph.threads.saga_resolver import SagaResolver, report_event
+from countermand.agents.langgraph.threads.saga_resolver import report_event
 from countermand.agents.langgraph.threads.taint_store import TaintStore
 from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
 from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
 from countermand.agents.langgraph.tracking.tasks import TaskTracker, failure_in, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
+from countermand.agents.langgraph.transaction.questions import ask_at_end, take_answers
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of, with_notice
 from countermand.agents.langgraph.transaction.run_recorder import never_failing
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
 from countermand.agents.notices import untold_undos
 from countermand.saga.client.loop_bridge import WaitingCaller
-from countermand.saga.client.saga_client import RunInProgress
 from countermand.saga.history.temporal_queries import unreachable_means
-from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.pipeline.http_and_network_errors import causes
 
-_JOIN_BACKOFF = Backoff(0.05, 1)
-"""Seconds between two attempts to join a thread on which another run is in progress."""
-
-
-def new_run(outer: CallScope, options: TransactionOptions, start: RunArguments, *, owns: bool) -> WrappedGraphRun:
-    """Create the run of an outermost graph. It ``owns`` its transaction unless a block is around it."""
-    thread = GraphThread.of(start.graph, start.config)
-    if thread is None or (owns and outer.transaction.served):
-        return WrappedGraphRun(outer, options, start, thread, owns=owns)
-    return ThreadRun(outer, options, start, thread, owns=owns)
-
 
 class WrappedGraphRun:
-    """One ``invoke`` or ``stream`` of an outermost wrapped graph. ``ThreadRun`` adds the sagas of its thread.
+    """One ``invoke`` or ``stream`` of an outermost wrapped graph. ``thread_run.py`` adds the sagas of its thread.
 
     Attributes:
         owns: Whether the transaction ends with this run, and not with a block around it.
@@ -78,6 +68,7 @@ class WrappedGraphRun:
         undeclared_pause: The error to raise, if the run has paused after an effect without ``on_interrupt``.
         repeated: If the run repeats a request, the result of the first delivery. The graph is then not run.
         undo_notice: Once the run has ended, what its reply has to say about its own calls that were undone.
+        question: The interrupt with which it has paused after its graph's end, if it has.
     """
 
     def __init__(
@@ -95,6 +86,8 @@ class WrappedGraphRun:
         self.repeated: FinalRunOutput | None = None
         self.undeclared_pause: CountermandError | None = None
         self.undo_notice = ""
+        self.question: Interrupt | None = None
+        self._has_answered_question = False
         self._options = options
         self._start = start
         self._has_paused = False
@@ -179,6 +172,16 @@ class WrappedGraphRun:
         return self._must_pause or (self._taint_store is not None and self._taint_store.is_behind)
 
     @property
+    def _takes_words(self) -> bool:
+        """Whether the model may read a reply that is neither yes nor no. The run must be able to ask again then."""
+        return self.owns and self.transaction.asks_in_text and last_question.takes_messages(self._start.graph)
+
+    @property
+    def _has_begun(self) -> bool:
+        """Whether the run has acted on its input. The answer to a question after the graph's end starts no task."""
+        return self.tracker.has_begun or self._has_answered_question
+
+    @property
     def _is_repeat(self) -> bool:
         """Whether the run, or the block around it, repeats a request or an answer that was delivered before."""
         return self.transaction.request.original_outcome is not None
@@ -253,6 +256,13 @@ class WrappedGraphRun:
             raise
         await self._taint_store.load_ids(caller)
         transaction.check_open()
+        if transaction.run_state.graphs.question and isinstance(self.input, Command):
+            await self._take_served_answer(thread, self.input, caller)
+
+    async def _take_served_answer(self, thread: GraphThread, command: Command[Any], caller: WaitingCaller) -> None:
+        saved = await thread.read(thread.config, caller)
+        taken = await take_answers(self.transaction, decisions_in(command, pending_interrupts(saved) if saved else ()))
+        self._has_answered_question = taken.question is not None
 
     async def _sync_state(self, caller: WaitingCaller) -> None:
         """Store the run's state in the saga, which has not begun if all results so far come from an earlier one."""
@@ -340,7 +350,9 @@ class WrappedGraphRun:
         has_stopped_at_interrupt = error is None and root.stopped
         # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
         pauses = has_stopped_at_interrupt or is_pause(error) or isinstance(error, GraphDrained)
-        if has_stopped_at_interrupt and await self._pause_commits(caller):
+        # The model has just responded to a reply at an approval, and the customer has yet to decide.
+        awaits_decision = bool(self.transaction.replies.waiting and undecided_call(self.transaction.calls))
+        if has_stopped_at_interrupt and not awaits_decision and await self._pause_commits(caller):
             await self._end_turn(caller)
         elif pauses:
             await self._pause_or_fail(caller)
@@ -413,8 +425,25 @@ class WrappedGraphRun:
         if not self.owns:
             # The block around the run may try it again.
             self.tracker.completion.graph_ended(self._root, failed=False)
-        if not self._is_repeat:
+        if not (self._is_repeat or await self._asks_customer(caller)):
             await self._before_commit(caller)
+
+    async def _asks_customer(self, caller: WaitingCaller) -> bool:
+        """Pause the run, and return True, if its customer may still prevent its rollback."""
+        # The pause that ends a turn has an interrupt of its own, which would take the answer.
+        if not self.owns or self._thread is None or self._root.stopped:
+            return False
+        question = await ask_at_end(self.transaction, takes_words=self._takes_words)
+        if question is None:
+            return False
+        if self.transaction.replies.words:
+            question = last_question.after_response(question, self.tracker.output)
+        self.question = question
+        self._root.interrupts = (question,)
+        self.tracker.interrupt_ids.add(question.id)
+        await last_question.list_question(self._thread, question, caller)
+        await self._record_pause(caller)
+        return True
 
     async def _before_commit(self, caller: WaitingCaller) -> None:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
@@ -461,7 +490,7 @@ class WrappedGraphRun:
     async def _save_recording(self, error: BaseException | None, caller: WaitingCaller) -> None:
         """Add the run to its conversation's recording, unless it was rejected or has only repeated an earlier one."""
         recorder = self._recorder
-        if recorder is None or not self.tracker.has_begun:
+        if recorder is None or not self._has_begun:
             return
         transaction = self.transaction
         run = recorder.recorded
@@ -481,164 +510,6 @@ class WrappedGraphRun:
                 await transaction.engine.client()
                 store = cast("BaseCheckpointSaver[Any]", transaction.engine.checkpoints)
                 await recorder.save(store, transaction.engine.task_queue, conversation)
-
-
-class ThreadRun(WrappedGraphRun):
-    """A run that joins its thread before it starts, and that other runs of the thread may overlap with.
-
-    A run without a checkpointer has no earlier sagas, and those of a served run are its session's concern.
-    """
-
-    def __init__(
-        self, outer: CallScope, options: TransactionOptions, start: RunArguments, thread: GraphThread, *, owns: bool
-    ) -> None:
-        super().__init__(outer, options, start, thread, owns=owns)
-        taint_store = cast("TaintStore", self._taint_store)
-        self._resolver = SagaResolver(thread, start, self.tracker, self._deduplicator, taint_store)
-        self._resumes_pause = False
-
-    @property
-    @override
-    def input(self) -> object:
-        return self._resolver.input
-
-    @property
-    @override
-    def config(self) -> RunnableConfig:
-        return self._watched(self._resolver.config)
-
-    @property
-    @override
-    def must_begin(self) -> bool:
-        return True
-
-    @property
-    @override
-    def earlier_notice(self) -> str:
-        return "\n\n".join(self._resolver.new_notices)
-
-    @property
-    @override
-    def open_interrupts(self) -> tuple[Interrupt, ...]:
-        updater = self._resolver.updater
-        return self._root.interrupts if updater and updater.keeps_pause else ()
-
-    # The beginning.
-
-    @override
-    async def _find_saga(self, caller: WaitingCaller) -> None:
-        origin = await self._resolver.read_origin(caller)
-        if self._recorder and origin:
-            self._recorder.recorded.starts_conversation = origin.is_named
-        await self._look_up_key(origin, caller)
-        if self.owns and self.transaction.request.has_taken_over:
-            origin = await self._resolver.continue_dead_run(caller)
-        if not self._is_repeat:
-            await self._join_when_free(origin, caller)
-        elif origin is not None:
-            # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
-            # checkpoints must still name the thread's sagas.
-            self._resolver.attach_saga_ref(origin.saga_ref)
-
-    async def _join_when_free(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
-        """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
-        transaction = self.transaction
-        resolver = self._resolver
-        for retries, pause in enumerate(_JOIN_BACKOFF.seconds()):
-            try:
-                await resolver.join(origin, caller)
-                break
-            except RunInProgress:
-                if not retries:
-                    caller.send({"countermand": "waiting", "thread": resolver.thread.id})
-            # A dead run's saga has to be taken over before its lease ends.
-            await asyncio.sleep(min(pause, transaction.saga_client.start.lease.total_seconds() / 10))
-            origin = await resolver.read_origin(caller)
-
-        if transaction.request.original_outcome:
-            self.repeated = await self._deduplicator.result_of(transaction.request.original_outcome, caller)
-        else:
-            await self._take_over(caller)
-
-    async def _take_over(self, caller: WaitingCaller) -> None:
-        """Take responsibility for the calls that the table has from an earlier run."""
-        transaction = self.transaction
-        run_state = transaction.run_state
-        if self.owns and transaction.saga_client.started:
-            self.scope.follow_saga()
-        if self._root.name in run_state.graphs.paused:
-            run_state.graphs.paused.remove(self._root.name)
-            self._resumes_pause = True
-        elif transaction.needs_saga:
-            # The table has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
-            # those calls again.
-            await self._sync_state(caller)
-
-    # The end.
-
-    @override
-    async def _pause_in_stream(self, caller: WaitingCaller) -> None:
-        await super()._pause_in_stream(caller)
-        # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
-        # count: it is raised again at once, while the answered tasks are still at work.
-        unanswered = self._resolver.claim.left_unanswered
-        is_new_pause = not unanswered or self.tracker.interrupt_ids - unanswered
-        if is_new_pause and self._start.is_streamed:
-            await self._release_claim(None, caller)
-
-    @override
-    async def end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
-        try:
-            return await super().end(error, caller)
-        finally:
-            await self._release_claim(error, caller)
-
-    async def _release_claim(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        """Unblock the other runs that are waiting to resume the same checkpoint."""
-        transaction = self.transaction
-        # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
-        was_used = self.tracker.has_begun and not is_pause(error)
-        has_failed = bool(error or transaction.state.failure) or transaction.run_state.requested_outcome.is_rollback
-        await self._resolver.claim.release(
-            caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
-        )
-
-    @override
-    async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> BaseException | None:
-        if self._was_rejected(error):
-            await self._resolver.restore_interrupts(caller)
-            await self._record_pause(caller)
-            # For the saga, nothing has failed. The caller still gets the error.
-            return None
-        return await super()._record_outcome(error, caller)
-
-    def _was_rejected(self, error: BaseException | None) -> bool:
-        """Whether LangGraph rejected the input that should resume the run, such as a resume value without an id.
-
-        No task has run then, so the run still waits for an answer, and its saga stays open.
-        """
-        if not self._resumes_pause or self.tracker.has_begun:
-            return False
-        is_own_failure = self.transaction.state.failure is not None or self.transaction.saga_client.ended is not None
-        return isinstance(error, Exception) and is_failure(error) and not is_own_failure
-
-    @override
-    async def _end_turn(self, caller: WaitingCaller) -> None:
-        if updater := self._resolver.updater:
-            updater.turn_end = TurnEnd(self.tracker.pauses.positions, self.tracker.last_call_ids())
-        await super()._end_turn(caller)
-
-    @override
-    async def _check_limits(self, caller: WaitingCaller) -> None:
-        if self._resolver.limit_check:
-            await self._resolver.limit_check.before_commit(caller)
-
-    @override
-    async def _mark_end(self, error: BaseException | None, caller: WaitingCaller) -> None:
-        is_undone = is_failure(error) and self.transaction.options.rollback != "on_request"
-        effects_may_stay = self.transaction.saga_client.started and not is_undone
-        # The block around a run may still begin its saga, and may handle the error.
-        await self._resolver.markers.run_ends(caller, writes_marker=effects_may_stay or not self.owns)
 
 
 def _named_thread(start: RunArguments) -> str:

@@ -19,9 +19,10 @@ from typing import Any, cast, override
 
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
 from langgraph.cache.base import BaseCache, FullKey, Namespace
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
-from langgraph.types import Command, GraphOutput
+from langgraph.types import Command, GraphOutput, StateSnapshot
 
 from countermand.agents.langgraph.calls.scope import CallScope, task_ids
 from countermand.agents.langgraph.graph_tools import check_reviews, tools_in
@@ -36,9 +37,11 @@ from countermand.agents.langgraph.internals import (
     is_result,
 )
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
-from countermand.agents.langgraph.run import WrappedGraphRun, new_run
+from countermand.agents.langgraph.run import WrappedGraphRun
 from countermand.agents.langgraph.stream_chunks import RunResult, StreamChunkFormat
+from countermand.agents.langgraph.thread_run import new_run
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
+from countermand.agents.langgraph.threads.last_question import with_question
 from countermand.agents.langgraph.threads.thread import WRITER
 from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
 from countermand.agents.langgraph.transaction.message_forms import in_form_of
@@ -170,6 +173,19 @@ class _SagaGraphMixin:
         if options.get("version") != "v3":
             options["_wrapping"] = replace(self._wrapping, always_raises=True)
         return cast("Any", super()).astream_events(*given, **options)
+
+    # Every snapshot of LangGraph's comes from these two. Overriding ``get_state`` would cost it a second read.
+
+    def _prepare_state_snapshot(
+        self, config: RunnableConfig, saved: CheckpointTuple | None, *more: object, **options: object
+    ) -> StateSnapshot:
+        return with_question(cast("Any", super())._prepare_state_snapshot(config, saved, *more, **options), saved)  # noqa: SLF001
+
+    async def _aprepare_state_snapshot(
+        self, config: RunnableConfig, saved: CheckpointTuple | None, *more: object, **options: object
+    ) -> StateSnapshot:
+        state = await cast("Any", super())._aprepare_state_snapshot(config, saved, *more, **options)  # noqa: SLF001
+        return with_question(state, saved)
 
 
 class _SagaStream:
@@ -426,6 +442,9 @@ class _SagaStream:
             raise failure
         else:
             yield from self._rest_of_answer(run)
+            if run.question:
+                yield from self._chunks.of("updates", {"__interrupt__": (run.question,)})
+                yield from self._chunks.of("values", self._chunks.last_values, (run.question,))
 
     def _rest_of_answer(self, run: WrappedGraphRun) -> Iterator[object]:
         """Yield the last chunks of a run whose own answer stands, with a notice of anything that was undone."""

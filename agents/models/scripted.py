@@ -58,7 +58,7 @@ class OfflineModel(BaseChatModel):
     """The base class of a chat model without a provider, such as a stub that follows rules.
 
     Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: the
-    report of a ``rollback``, its later ``settlement``, and what remains after an ``edit``.
+    report of a ``rollback``, its later ``settlement``, what remains after an ``edit``, and its own ``question``.
 
     Attributes:
         offered: The tools that it may call, in OpenAI's form.

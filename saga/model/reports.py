@@ -336,6 +336,10 @@ class Residual(FrozenModel):
         return self.model_copy(update={"message": self.message.partition(end)[0], "conflict": None})
 
 
+KEEP_THE_REST = "keep_the_rest"
+"""Stands for the tool and the rule of the question that ``optional="ask"`` puts to a customer."""
+
+
 class ApprovalRequest(FrozenModel):
     """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call.
 

@@ -33,6 +33,7 @@ from countermand.saga.model.types import (
     EffectKind,
     JsonObject,
     ObjectSnapshot,
+    OptionalMode,
     Principal,
     ProbeAnswer,
     ProbeResult,
@@ -160,7 +161,7 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     declared_timeout: timedelta | None = None
     max_attempts: int | None = None
     independent_undo: bool = False
-    optional: bool | None = None
+    optional: OptionalMode | None = None
     after: tuple[str, ...] = ()
     provider: str | None = None
     argument_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
@@ -310,7 +311,8 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         """Whether the saga rolls back when the call's last attempt has failed."""
         if self.optional is None:
             return self.effect is not EffectKind.READ
-        return not self.optional
+        # With "ask", only a saga whose client can ask a customer isolates the failure.
+        return self.optional is not True
 
     @property
     def money_fields(self) -> list[str]:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
@@ -18,6 +18,9 @@ ID_PATTERN = r"^[A-Za-z0-9._-]{1,64}$"
 """The ids of sessions, batches and lines."""
 
 JsonObject = dict[str, JsonValue]
+
+OptionalMode = bool | Literal["ask"]
+"""A tool's option ``optional``."""
 """A model, dumped to JSON's types."""
 
 JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)

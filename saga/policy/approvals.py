@@ -35,7 +35,7 @@ from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import why_never_stored
 from countermand.saga.model.policy import Money, Policy
-from countermand.saga.model.reports import ApprovalRequest, SagaState
+from countermand.saga.model.reports import KEEP_THE_REST, ApprovalRequest, SagaState
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.tool_spec import ToolSpec
@@ -193,7 +193,8 @@ class ApprovalManager:
             workflow.upsert_memo({_HAS_ASKED: True})
         self._requests[request.id] = request
         try:
-            await notify(_notification(request), once_per=step.call.key)
+            if request.rule != KEEP_THE_REST:  # That is a question for the customer, and not for an operator.
+                await notify(_notification(request), once_per=step.call.key)
             in_time = await wait_until(
                 lambda: request.id in self._closed or stopped(), within=expires_in, summary=APPROVAL_TIMER
             )

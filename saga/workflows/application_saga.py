@@ -625,8 +625,8 @@ class ApplicationSaga:
             waited_for_locks=details.waited_for_locks,
         )
         step.bind_to_client(call, options)
-        if self._start.rollback != "on_refusal":
-            # In these modes the graph may handle a provider's outage itself, so a failed call must not end the saga.
+        if self._start.rollback != "on_refusal" or step.tool.optional == "ask":
+            # The graph or its customer may handle a provider's outage, so a failed call must not end the saga.
             step.isolate_failure()
         return admitted
 

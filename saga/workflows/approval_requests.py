@@ -11,7 +11,8 @@ answers the graph's interrupt, and the client sends that answer along with the c
 
 A grant covers only what the person has seen. Had the price changed meanwhile, the second call would ask again.
 
-With the policy's ``four_eyes``, the approver must be another person than the user for whom the saga acts.
+With the policy's ``four_eyes``, the approver must be another person than the user for whom the saga acts. Whether
+to keep the rest of a request is that user's own choice.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from dataclasses import replace
 
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.reports import KEEP_THE_REST, ApprovalRequest
 from countermand.saga.model.types import CallOutcome, StepContext
 from countermand.saga.policy.calls import AdmittedCall, ApprovalOutcome, ValidatedCall
 from countermand.saga.policy.guard import ApprovalRequired, PolicyGuard
@@ -102,7 +103,7 @@ class ClientApprovalGate:
             # The approver is shown which of the arguments come from untrusted text.
             origins=self._guard.seen.untrusted_values(call.tool, call.args),
             expires_in=self._policy.approval_within,
-            requester=self._principal.user if self._policy.four_eyes else None,
+            requester=self._principal.user if self._policy.four_eyes and rule != KEEP_THE_REST else None,
             stopped=is_withdrawn,
         )
         open_approval = OpenApproval(approval_id, call, asyncio.create_task(decision))

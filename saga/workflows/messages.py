@@ -153,7 +153,15 @@ class RefusedCall(FrozenModel):
     rule: str
 
 
-ClientDecision = ModelDecision | RefusedCall
+class ChoiceAboutRest(FrozenModel):
+    """A customer's answer to whether the saga ``keeps`` its effects despite a refusal. ``question`` is a digest."""
+
+    id: str
+    question: Salted
+    keeps: bool
+
+
+ClientDecision = ModelDecision | RefusedCall | ChoiceAboutRest
 
 
 class ClientRequest(FrozenModel):

@@ -16,7 +16,8 @@ from countermand.saga.model.model_usage import (
     ModelUsage,
     measure_usage,
 )
-from countermand.saga.workflows.messages import ClientDecision, ModelDecision, RefusedCall
+from countermand.saga.model.reports import KEEP_THE_REST
+from countermand.saga.workflows.messages import ChoiceAboutRest, ClientDecision, ModelDecision, RefusedCall
 
 _WITH_DECISIONS = {"countermand.call", "countermand.pause", "countermand.end"}
 """The updates and signals in which a run reports its model calls."""
@@ -43,6 +44,9 @@ class ModelCallLog:
             self._recorded_ids.add(decision.id)
             if isinstance(decision, RefusedCall):
                 self._journal.record_verdict(decision.tool, decision.args, rule=decision.rule, verdict="refused")
+            elif isinstance(decision, ChoiceAboutRest):
+                verdict = "allowed" if decision.keeps else "refused"
+                self._journal.record_verdict(KEEP_THE_REST, decision.question, rule="user", verdict=verdict)
             else:
                 self._log(decision)
 

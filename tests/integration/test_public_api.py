@@ -18,7 +18,7 @@ UNEXPORTED = """
     ApprovalRequest CallOutcome CheckReport CompensableOptions Conversation DeclaredTool IrreversibleOptions
     ExpectedOutcome Finding RunReport JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict ProbeBaseline RawCall
-    ReplacedCall Residual ResidualDecisionResult CustomerApproval CustomerReply CustomerTexts
+    ReplacedCall Residual ResidualDecisionResult CustomerApproval CustomerChoice CustomerReply CustomerTexts
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions
     RestorableOptions ServedGraph ToolError ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope

@@ -89,7 +89,7 @@ AGENTS = {
         ),
     ),
     "a rejected resume rolls back": SeedMutation(
-        0, Change("agents/langgraph/run.py", "if self._was_rejected(error):", "if False:")
+        0, Change("agents/langgraph/thread_run.py", "if self._was_rejected(error):", "if False:")
     ),
     "an update does not shift the supersteps": SeedMutation(
         68,

@@ -133,6 +133,14 @@ def answering(graph: Any, answer: Any, config: Any = THREAD) -> Any:
     return Command(resume={question.id: answer.resume})
 
 
+def say(agent: Any, text: str, key: str | None = None) -> str:
+    """Send a message as a chat server does that shows an interrupt's value, and resumes it with the next words."""
+    is_interrupted = any(task.interrupts for task in agent.get_state(THREAD).tasks)
+    config = {"configurable": {**THREAD["configurable"], "idempotency_key": key}}
+    result = agent.invoke(Command(resume=text) if is_interrupted else {"messages": [text]}, config)
+    return result["__interrupt__"][0].value if "__interrupt__" in result else result["messages"][-1].text
+
+
 class Desk:
     """A provider without keys, which has no cars. ``made`` lists every booking that it has ever made."""
 

@@ -16,8 +16,9 @@ from countermand.agents.chat.workflows.run_io import (
     RunWaitConditions,
     StaticBreakpoint,
 )
+from countermand.agents.langgraph.approvals import is_approval
 from countermand.saga.audit.entries import digest
-from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.reports import KEEP_THE_REST, PendingStep
 from countermand.saga.model.tool_descriptor import ToolDescriptor, describe
 from countermand.saga.model.types import JsonObject
 from countermand.tools import name_index
@@ -35,6 +36,10 @@ def waits_of(interrupts: Sequence[Interrupt]) -> RunWaitConditions:
                 approvals.append(approval)
             case {"pending": {"key": str(), "step_no": int()}}:
                 pending.append(PendingStep.model_validate(value["pending"]))
+            case {"action_requests": [{"description": str(question)}]} if is_approval(interrupt):
+                # The only question that Countermand itself puts to a served run's user.
+                asked = _approval_for_call(KEEP_THE_REST, {"question": question})
+                requests[_key(interrupt)] = (asked.model_copy(update={"rule": KEEP_THE_REST}),)
             case {"action_requests": _, "review_configs": _}:
                 # LangChain's ``HumanInTheLoopMiddleware`` asks for a review of several calls in one interrupt.
                 calls = value["action_requests"]

@@ -492,7 +492,7 @@ class GraphTurn(ApplicationSaga):
         """Open an approval request for an interrupt, and return the task that waits for the decision."""
         state = self._calls.named(f"{INTERRUPT}/{self._approval_requests.asked}")
         call = ValidatedCall(request.tool.as_tool(), request.args, CallOrigin(self._start.agent))
-        return self._approval_requests.ask(state, call, INTERRUPT).decision
+        return self._approval_requests.ask(state, call, request.rule).decision
 
     async def _resume_value_for(
         self, requests: Sequence[InterruptApprovalArgs], asked: Sequence[Awaitable[ClosedApproval]]

@@ -29,10 +29,11 @@ LONGEST_RUN = timedelta(days=365)
 
 
 class InterruptApprovalArgs(FrozenModel):
-    """An interrupt of the graph, as a call for a person to decide."""
+    """An interrupt of the graph, as a call for a person to decide. Its ``rule`` tells who may decide it."""
 
     tool: ToolDescriptor
     args: JsonObject
+    rule: str = Field(default=INTERRUPT, exclude_if=lambda rule: rule == INTERRUPT)
 
 
 class StaticBreakpoint(FrozenModel):

@@ -66,7 +66,7 @@ def answer_in_thread(
         node = node_of(task.position)
         record = calls.add_blocked(blocked_at(node[:-1], node[-1].graph, node[-1].step - 1), tool.name, given, call_id)
         record.description = describe_call(tool.name, args)
-        record.may_be_refused = excused or bool(tool.optional)
+        record.declare(tool.optional, excused=excused)
         record.refuse(masked(f"{tool.name}: {answer.text:.200}"))
     # To LangChain's callbacks, a denial without the status "error" looks like a result.
     for run_id, slot in task.slots.copy().items():

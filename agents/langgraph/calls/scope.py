@@ -237,8 +237,8 @@ class CallScope:
         record = self.transaction.calls.enter(CallSite(task.position, by_model=call_id is not None), name, None)
         record.refuse(f"{name}: {why}")
         record.add_id(call_id)
-        is_optional = self.transaction.graph_tools.is_optional(name, in_subgraph=len(task.position) > 1)
-        record.may_be_refused = self.may_continue or is_optional
+        optional = self.transaction.graph_tools.optional_of(name, in_subgraph=len(task.position) > 1)
+        record.declare(optional, excused=self.may_continue)
         if isinstance(args := as_json(given), dict):
             record.record_arguments(args, describe_call(name, args))
 

@@ -31,7 +31,7 @@ from countermand.agents.langgraph.calls.tool_runner import ToolRunner
 from countermand.agents.langgraph.calls.waits import CallWaits
 from countermand.agents.langgraph.internals import checkpoints_before, is_pause
 from countermand.agents.langgraph.table.attempts import ToolAttemptResult
-from countermand.agents.langgraph.table.rows import CallRecord, CallSite, ToolTraits
+from countermand.agents.langgraph.table.rows import CallRecord, CallSite, RestChoice, ToolTraits
 from countermand.agents.langgraph.tool_arguments import (
     edited,
     injected_by_caller,
@@ -165,7 +165,7 @@ class StepCall:
         # The result of an inner call reaches its model within the result of the outer one.
         record.add_id((self._outer or self._invocation).call_id)
         record.outer_call_id = self._site.outer_call_id
-        record.may_be_refused = excused or bool(self._tool.optional)
+        record.declare(self._tool.optional, excused=excused)
         record.description = describe_call(self._tool.name, args)
 
     @contextmanager
@@ -263,13 +263,13 @@ class StepCall:
         await self._await_checkpoints(caller)
         waits = CallWaits(transaction, self._task, record)
         while not caller.left:
-            reply = await self._send_or_refuse(caller)
+            reply = await self._send_or_refuse(waits, caller)
             self._reply = reply
             if reply.pending is not None:
                 record.expect_effect()
                 await waits.for_provider(reply.pending, caller)
             elif reply.approval is not None:
-                await waits.for_approval(reply.approval, caller)
+                await waits.for_approval(reply.approval, caller, tells_model=self._invocation.call_id is not None)
             elif reply.result_in:
                 self._reply = await self._earlier_result(transaction.saga_client.id)
                 return
@@ -369,15 +369,20 @@ class StepCall:
         # This raises in both cases.
         transaction.check_open()
 
-    async def _send_or_refuse(self, caller: WaitingCaller) -> SagaReply:
+    async def _send_or_refuse(self, waits: CallWaits, caller: WaitingCaller) -> SagaReply:
         """Return the saga's reply, or this process's own refusal, which the saga only logs."""
         self._record.is_held_back = False
         try:
             await self._await_siblings()
             if self._tool.effect is EffectKind.IRREVERSIBLE:
-                return await self._send_after_corrections(caller)
+                reply = await self._send_after_corrections(caller)
+                if self._record.is_held_back:
+                    await waits.for_choice()
+                return reply
             return await self._send_when_admitted(caller)
         except PolicyRefused as refusal:
+            if refusal.rule == "pivot":
+                await waits.for_choice()
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
             self._record.is_held_back = refusal.rule in {"after", "pivot"}
             if refusal.rule == "schema":
@@ -630,6 +635,11 @@ class StepCall:
         had_invalid_arguments = not record.fingerprint or record.has_invalid_id
         alternatives = None if had_invalid_arguments else record.traits.alternatives
         refusal_is_harmless = record.may_be_refused or self._is_read
+        if record.is_undecided and (words := self._transaction.replies.words):
+            return (
+                f"\n\nThe user has said neither yes nor no to this call, and wrote: {words}\n\nRespond to that. If "
+                "they want the call, changed or not, make it again. Don't tell them that it is done before then."
+            )
         if self._repeats_residual:
             # A correction would be the very duplicate that was refused.
             consequence = "" if refusal_is_harmless else " Any other calls since the user's message will be undone."
@@ -644,7 +654,7 @@ class StepCall:
         else:
             arguments = "the same arguments"
         undone = f"{', '.join(effects)} and any later call" if effects else "any later call"
-        return (
-            f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer, {undone} will be "
-            "undone. In that case, don't tell the user that it is done."
-        )
+        condition = f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer"
+        if record.rest is RestChoice.OFFERED:
+            return f"{condition}, {undone} will stay only if the user agrees. Don't ask them: that is done for you."
+        return f"{condition}, {undone} will be undone. In that case, don't tell the user that it is done."

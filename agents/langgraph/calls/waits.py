@@ -1,4 +1,4 @@
-"""Lets a call wait for a person's approval, or for a provider that has not finished it.
+"""Lets a call wait for a person's answer, or for a provider that has not finished it.
 
 A run that can be resumed is usually interrupted, so that no process has to stay for it. Any other run blocks.
 """
@@ -10,12 +10,15 @@ from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.approvals import (
     ApprovalRequestRef,
+    ReviewDecision,
     TextApprovalPrompt,
     interrupt_for,
     text_interrupt_for,
 )
 from countermand.agents.langgraph.calls.task_context import TaskContext
+from countermand.agents.langgraph.table.open_question import left_out
 from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.transaction.questions import ask_about_rest, can_ask
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import CallerCancelled, WaitingCaller
 from countermand.saga.model.backoff import Backoff
@@ -37,19 +40,21 @@ class CallWaits:
         self._task = task
         self._record = record
 
-    async def for_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
-        """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
+    async def for_approval(self, approval: ApprovalRequest, caller: WaitingCaller, *, tells_model: bool) -> None:
+        """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox.
+
+        If the call ``tells_model`` of a refusal, that is how the model gets a reply which is neither yes nor no.
+        """
         if recorder := self._transaction.recorder:
             await recorder.on_approval_request(approval)
         served = self._transaction.served
         task_id = self._task.resumable_id
-        # A served run takes its decisions from the inbox, and not from an answer in the chat.
-        uses_text_approval = self._transaction.options.approvals == "text" and not served
         # Say a tool runs a subagent on a thread of its own. The subagent's tasks can't pause our run, but the tool's
         # task can. That is enough for a text approval, which the enclosing tasks raise again when they end.
         can_pause = any(task.resumable_id for task in self._task.lineage())
-        if uses_text_approval and can_pause:
-            raise await self._suspension(*await self._text_approval_interrupts(approval))
+        if self._transaction.asks_in_text and can_pause:
+            await self._for_text_approval(approval, tells_model=tells_model)
+            return
 
         # No task raises the other kinds of approval interrupt again, so they need the call's own task to be resumable.
         if task_id is None:
@@ -81,30 +86,53 @@ class CallWaits:
         served = self._transaction.served
         return served is not None and bool(served.undeclared)
 
-    async def _text_approval_interrupts(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
-        """The interrupts with which the call pauses its task to ask for a plain yes or no.
-
-        A plain yes names no call, so a run prompts only for its first such call. The other calls pause too,
-        and ask when the run is resumed.
-        """
+    async def _for_text_approval(self, approval: ApprovalRequest, *, tells_model: bool) -> None:
+        """Ask for a plain yes or no, unless the run's input has replied already."""
         transaction = self._transaction
+        record = self._record
+        replies = transaction.replies
         tool = transaction.graph_tools.find(approval.tool)
         principal = transaction.saga_client.start.principal
         own, request = await text_interrupt_for(
             approval, (tool and tool.summary) or "", principal, transaction.options.notice
         )
-        position = self._task.position
-        run_name = position[0].graph
-        prompt = transaction.text_approvals.setdefault(run_name, TextApprovalPrompt(own))
-        is_own_prompt = prompt.interrupt.id == own.id
-        if is_own_prompt:
-            self._record.await_approval(request)
+        if replies.approved and replies.approved.asks_same_as(request):
+            replies.approved = None
+            record.answer_approval(request, ReviewDecision(type="approve"))
+        elif record.identity in replies.waiting and tells_model and not approval.requester:
+            # With a ``requester``, this would withdraw the request that another person is reviewing.
+            record.answer_approval(request, ReviewDecision(type="reject"))
+            record.is_undecided = True
+        else:
+            interrupts = self._as_only_prompt(own)
+            if self._prompt(own).interrupt.id == own.id:
+                record.await_approval(request)
+            raise await self._suspension(*interrupts)
 
-        interrupts = prompt.raise_at(position)
+    def _prompt(self, own: Interrupt) -> TextApprovalPrompt:
+        """The run's text approval, which is this one unless another call was first."""
+        return self._transaction.text_approvals.setdefault(self._task.position[0].graph, TextApprovalPrompt(own))
+
+    def _as_only_prompt(self, own: Interrupt) -> tuple[Interrupt, ...]:
+        """The interrupts with which the call pauses its task to ask for a plain yes or no.
+
+        A plain yes names no call, so a run prompts only for its first such call. The other calls pause too,
+        and ask when the run is resumed.
+        """
+        interrupts = self._prompt(own).raise_at(self._task.position)
         # A subagent with a thread of its own returns at the interrupt. Each enclosing task then raises it again.
         for task in self._task.lineage():
             task.must_pause(interrupts)
         return interrupts
+
+    async def for_choice(self) -> None:
+        """Before an irreversible call, ask about the refusals that hold it back, if the customer may decide."""
+        transaction = self._transaction
+        if not can_ask(transaction) or self._task.resumable_id is None or self._would_repeat_undeclared():
+            return
+        if refused := left_out(transaction.calls, transaction.policy, next_tool=self._record.tool):
+            own = await ask_about_rest(transaction, refused, goes_on=True)
+            raise await self._suspension(*(self._as_only_prompt(own) if transaction.asks_in_text else (own,)))
 
     async def _await_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
         """Block the call until a person decides in the inbox. Raises if the transaction fails meanwhile."""

@@ -9,14 +9,14 @@ A refusal is settled by a later success of the same tool that differs only in th
 With ``alternatives="any"``, every argument may differ, but only in the call of a model that has read the refusal.
 
 Whatever is declared, a call may be tried again with the same arguments, or with valid ones in place of invalid ones.
-And a reviewer's edit replaces its original.
+A reviewer's edit replaces its original, and so does the model's next call after a reply such as "Make it 30 dollars".
 """
 
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from countermand.agents.langgraph.table.rows import CallRecord, CallSite, PrecedingCalls
+from countermand.agents.langgraph.table.rows import CallRecord, CallSite, PrecedingCalls, RestChoice
 from countermand.agents.langgraph.task_positions import HANDLER, first_difference, graph_of, node_of
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.reports import ReplacedCall
@@ -35,11 +35,12 @@ def link_to_refusals(call: CallRecord, site: CallSite, refusals: Sequence[CallRe
     refused = [other for other in of_tool if not other.has_other_injected(site) and _follows(site, call, other)]
     equal = [other for other in refused if other.fingerprint == call.fingerprint]
     invalid = ""
-    # One new call makes up for one refusal at most: an equal one, or else one with invalid arguments.
-    if first_try := next(iter(equal or [other for other in refused if not other.fingerprint]), None):
+    # One new call makes up for one refusal at most: an equal one, or else one whose arguments may all change.
+    changeable = [other for other in refused if not other.fingerprint or other.is_undecided]
+    if first_try := next(iter(equal or changeable), None):
         first_try.superseded = True
         refused.remove(first_try)
-        invalid = first_try.preceding.invalid if first_try.fingerprint else first_try.identity
+        invalid = first_try.preceding.invalid if equal and first_try.fingerprint else first_try.identity
     return PrecedingCalls(
         refused=tuple(other.identity for other in refused),
         read_by_model=tuple(other.identity for other in refused if graph_of(site.position) in other.read_by),
@@ -84,8 +85,9 @@ def _is_in_later_child(site: CallSite, refused: CallRecord) -> bool:
 
 
 def unresolved_refusals(records: Sequence[CallRecord]) -> list[CallRecord]:
-    """Return the refused calls that no other call has replaced."""
-    return [match.refused for match in _match_refusals(records) if match.replaced_by is None]
+    """Return the refused calls that no other call has replaced, and that the customer has not given up."""
+    unmatched = [match.refused for match in _match_refusals(records) if match.replaced_by is None]
+    return [record for record in unmatched if record.rest is not RestChoice.KEEP]
 
 
 def replacements_in(records: Sequence[CallRecord]) -> tuple[ReplacedCall, ...]:

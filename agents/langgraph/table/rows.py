@@ -19,7 +19,13 @@ from typing import Self
 from langchain_core.messages import ToolMessage
 from pydantic import BaseModel, ConfigDict, Field
 
-from countermand.agents.langgraph.approvals import AnsweredApproval, ApprovalAnswer, ApprovalRequestRef
+from countermand.agents.langgraph.approvals import (
+    AnsweredApproval,
+    ApprovalAnswer,
+    ApprovalRequestRef,
+    EditDecision,
+    ReviewDecision,
+)
 from countermand.agents.langgraph.task_positions import (
     BLOCKED,
     ChildCounts,
@@ -30,7 +36,7 @@ from countermand.agents.langgraph.task_positions import (
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serialization import canonical
-from countermand.saga.model.types import FrozenModel, JsonObject, StoredModel, Text
+from countermand.saga.model.types import FrozenModel, JsonObject, OptionalMode, StoredModel, Text
 
 
 class CallStatus(StrEnum):
@@ -39,6 +45,15 @@ class CallStatus(StrEnum):
     NO_EFFECT = "no_effect"
     MAY_LAND = "may_land"
     HAS_RESULT = "has_result"
+
+
+class RestChoice(StrEnum):
+    """Whether the customer may keep a saga's other effects if a call is refused, and what they have chosen."""
+
+    NOT_OFFERED = "not_offered"
+    OFFERED = "offered"
+    KEEP = "keep"
+    UNDO = "undo"
 
 
 @dataclass(frozen=True)
@@ -126,7 +141,7 @@ class PrecedingCalls(StoredModel):
     Attributes:
         refused: The tool's refused calls to which this call can be a reaction.
         read_by_model: Those whose refusals its model has read.
-        invalid: The call with invalid arguments that this call retries, if any.
+        invalid: The call that this one retries with other arguments, if any: they were invalid, or not approved.
         skipped: The effects that were unclaimed, except those of parallel tasks.
     """
 
@@ -155,12 +170,14 @@ class CallRecord(BaseModel):
         original_tool: The tool that the model has called, if a reviewer has changed that.
         is_pivot: The call is irreversible, and not queued.
         may_be_refused: A refusal rolls nothing back, by the tool's ``optional`` or its caller's ``rollback`` option.
+        rest: With ``optional="ask"``, the customer decides that; see ``open_question.py``.
         made: When the call was last made, by the clock that dates the run's checkpoints.
         running: A caller in this process waits for the call.
         answers: The places of its answers among those of its task; see ``calls/questions.py``.
         interrupts: In a row of 0.7.1 or earlier, only how many answers it has.
         refusal: Why the call was refused; empty if it was not.
         is_held_back: It was refused only because another call had failed.
+        is_undecided: It was refused only because the reply to its approval was neither yes nor no.
         refusal_form: How its code has got that refusal.
         replays_refusal: Its latest repeat gets the refusal again, and makes no request.
         siblings_started: ``TaskContext.siblings_started`` when it was refused. Any further child can react to that.
@@ -194,6 +211,7 @@ class CallRecord(BaseModel):
     original_tool: str = ""
     is_pivot: bool = False
     may_be_refused: bool = False
+    rest: RestChoice = RestChoice.NOT_OFFERED
 
     # What was attempted.
     made: datetime
@@ -204,6 +222,7 @@ class CallRecord(BaseModel):
     status: CallStatus = CallStatus.NO_EFFECT
     refusal: Text = ""
     is_held_back: bool = False
+    is_undecided: bool = False
     refusal_form: RefusalForm = RefusalForm()
     replays_refusal: bool = Field(default=False, exclude=True)
     siblings_started: tuple[ChildCounts, ...] = ()
@@ -321,8 +340,18 @@ class CallRecord(BaseModel):
         if request is None or request.interrupt_id in decided:
             return
         if decision := request.decision_among(decisions):
-            answer = AnsweredApproval(question=request, decision=decision)
-            self.approval = ApprovalHistory(request=request, answers=(*self.approval.answers, answer))
+            self.answer_approval(request, decision)
+
+    def answer_approval(self, request: ApprovalRequestRef, decision: ReviewDecision | EditDecision) -> None:
+        """Record the decision on an approval request, which the call's next request takes to the saga."""
+        answer = AnsweredApproval(question=request, decision=decision)
+        self.approval = ApprovalHistory(request=request, answers=(*self.approval.answers, answer))
+
+    def declare(self, optional: OptionalMode | None, *, excused: bool) -> None:
+        """Record what a refusal means: by its tool's ``optional``, and whether its caller has ``excused`` it."""
+        self.may_be_refused = excused or optional is True
+        if optional == "ask" and self.rest is RestChoice.NOT_OFFERED:
+            self.rest = RestChoice.OFFERED
 
     def record_arguments(self, args: JsonObject, description: str) -> None:
         """Describe the call by arguments that do not identify it: invalid ones, or those of an approver's edit."""

@@ -10,6 +10,7 @@ from typing import Self, cast
 from pydantic import BaseModel
 
 from countermand.agents.langgraph.table.call_table import CallTable
+from countermand.agents.langgraph.table.open_question import OpenQuestion
 from countermand.agents.langgraph.table.rows import CallRecord
 from countermand.agents.langgraph.table.unfinished_work import UnfinishedWork
 from countermand.agents.langgraph.task_positions import TaskPosition, may_run_again
@@ -41,6 +42,7 @@ class GraphRuns(BaseModel):
         replays: Whether the run starts from a checkpoint of a run whose saga has committed.
         finishes: If 0.6 has resumed them after their pivot in this saga, the saga that has their earlier calls.
         told_undos: The keys of the undone steps of which the replies to earlier messages have told.
+        question: What the customer was asked in place of a rollback, until they answer.
         misnumbered: Kept for ``tracking/child_tasks.py``, as are ``requests``.
     """
 
@@ -50,6 +52,7 @@ class GraphRuns(BaseModel):
     replays: bool = False
     finishes: str = ""
     told_undos: tuple[str, ...] = ()
+    question: OpenQuestion | None = None
     misnumbered: dict[str, int] = {}
     requests: dict[str, tuple[str, str, int]] = {}
 

@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from operator import not_
 from typing import Self
 
 from langgraph.checkpoint.base import PendingWrite
+from pydantic import Field
 
 from countermand.agents.langgraph.internals import written_to
 from countermand.saga.model.types import FrozenModel
@@ -39,11 +41,13 @@ class ClaimReleaseRecord(FrozenModel):
         number: That of the claim.
         reopened: The interrupts that take a new answer, because the run has raised them or has not used their answers.
         failed: Whether the run has ended with an error.
+        decided_nothing: Whether its answer was neither yes nor no, so that a copy of it could approve nothing.
     """
 
     number: int
     reopened: tuple[str, ...]
     failed: bool
+    decided_nothing: bool = Field(default=False, exclude_if=not_)
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,11 @@ class ResumeClaimLog:
                 for interrupt_id in release.reopened:
                     answers.pop(interrupt_id, None)
         return answers
+
+    @property
+    def decisions(self) -> list[ClaimRecord]:
+        """The claims whose answers have decided something, or may have."""
+        return [claim for claim in self.claims if not any(each.decided_nothing for each in self._releases_of(claim))]
 
     @property
     def open_claim(self) -> ClaimRecord | None:

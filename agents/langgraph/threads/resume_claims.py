@@ -50,6 +50,7 @@ class ResumeClaim:
         input: The input to run the graph with. An answer gets its interrupt's id if the thread may have moved on.
         checkpoint: The id of the checkpoint that the run has to release; empty if there is none.
         left_unanswered: The pending interrupts that the input does not answer.
+        decides_nothing: Whether the input has turned out to be neither yes nor no.
     """
 
     def __init__(self, transaction: Transaction, thread: GraphThread, given: object) -> None:
@@ -57,6 +58,7 @@ class ResumeClaim:
         self._command = cast("Command[Any]", given)
         self.checkpoint = ""
         self.left_unanswered: set[str] = set()
+        self.decides_nothing = False
         self._transaction = transaction
         self._thread = thread
         self._owner = uuid.uuid4().hex
@@ -151,7 +153,9 @@ class ResumeClaim:
             reopened.add(self._breakpoint_id)
         if not used:
             reopened.update(self._answers.keys() - self._duplicates)
-        record = ClaimReleaseRecord(number=self._number, reopened=tuple(reopened), failed=failed)
+        record = ClaimReleaseRecord(
+            number=self._number, reopened=tuple(reopened), failed=failed, decided_nothing=self.decides_nothing
+        )
         try:
             await self._write(self.checkpoint, uuid.uuid4(), RELEASE, record, caller)
         except Exception as problem:  # noqa: BLE001 - the claim expires, and the run's outcome must reach its caller
@@ -180,11 +184,11 @@ class ResumeClaim:
         return {self._breakpoint_id: answer}
 
     async def _check_first_question(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
-        """Raise if an answer without an id is for an approval, and its run has had another question before."""
+        """Raise if an answer without an id is for an approval, and its run has had another decision before."""
         if not any(map(asks_for_consent, origin.interrupts)):
             return
         for log in await self._logs(origin, caller):
-            of_run = [claim for claim in log.claims if claim.saga in {origin.saga_ref.saga, ""}]
+            of_run = [claim for claim in log.decisions if claim.saga in {origin.saga_ref.saga, ""}]
             if any(claim.answers.keys() - self._answers.keys() for claim in of_run):
                 # The id is not in the message: it has to come from the question that the user has seen.
                 raise CountermandError(

@@ -20,6 +20,7 @@ runs spent, and their taint.
 import uuid
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any, cast
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.types import Command, Interrupt
@@ -36,7 +37,7 @@ from countermand.agents.langgraph.internals import (
     without_stale_resume_values,
 )
 from countermand.agents.langgraph.table.run_state import RunState
-from countermand.agents.langgraph.threads import conversation
+from countermand.agents.langgraph.threads import conversation, last_question
 from countermand.agents.langgraph.threads.branches import (
     ForkHandler,
     ThreadUpdater,
@@ -61,6 +62,7 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTracker
+from countermand.agents.langgraph.transaction.questions import TakenAnswers, take_answers
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.agents.notices import untold_undos
@@ -87,6 +89,7 @@ class SagaResolver:
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
         new_notices: For the run's reply: the rollbacks of earlier sagas of which no reply has told.
+        answers: What the input's answers have left to be done.
         limit_check: Counts the spending of overlapping runs; None until the run has joined, or without a session limit.
     """
 
@@ -97,6 +100,8 @@ class SagaResolver:
         tracker: TaskTracker,
         deduplicator: RequestDeduplicator,
         taint_store: TaintStore,
+        *,
+        takes_words: bool,
     ) -> None:
         self.thread = thread
         self.markers = ThreadSagaMarkers(thread)
@@ -105,12 +110,14 @@ class SagaResolver:
         self.since = ""
         self.updater: ThreadUpdater | None = None
         self.new_notices: list[str] = []
+        self.answers = TakenAnswers()
         self.limit_check: SessionLimitCheck | None = None
         self._transaction = tracker.countermand_scope.transaction
         self.claim = ResumeClaim(self._transaction, thread, start.input)
         self._tracker = tracker
         self._deduplicator = deduplicator
         self._taint_store = taint_store
+        self._takes_words = takes_words
         self._owner = ANONYMOUS
         # The interrupts that this run removed from the thread, by task id.
         self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
@@ -455,20 +462,32 @@ class SagaResolver:
         await self._check_release(origin, caller)
 
         saga_ref = await self._continue(origin, caller)
-        for record in transaction.calls.records:
-            record.take(decisions)
-        if decisions:
-            # A rejection must outlast a crash that comes before its call is sent again.
-            await transaction.save()
+        self.answers = await take_answers(transaction, decisions)
+        self.claim.decides_nothing = self.answers.decide_nothing
 
         if names_interrupts(self.input):
             self.input = without_stale_resume_values(self.input, origin.interrupts)
-        await self._withdraw_text_approvals(origin, caller)
+        await self._withdraw_questions(origin, caller)
+        if self.answers.words and self._takes_words:
+            await self._pass_on_words(origin, caller)
         return saga_ref
+
+    async def _pass_on_words(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Let the model read a reply: as the result of the calls that wait, or else as its graph's next message."""
+        transaction = self._transaction
+        question, words, _ = self.answers
+        command = cast("Command[Any]", self.input)
+        if question is None:
+            waiting = [record.identity for record in transaction.calls.refused_calls() if not record.refusal]
+            transaction.replies.words = words
+            transaction.replies.waiting = frozenset(waiting)
+        elif last_question.TASK_ID in origin.listed and not (command.update or command.goto):
+            transaction.replies.words = words
+            self.input = await last_question.as_next_message(self.thread, question.request.text, words, caller)
 
     async def _address_resume_value(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
         """Keep an answer without an id from being consumed by another ``interrupt()`` than the one that it is for."""
-        # After ``_withdraw_text_approvals``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
+        # After ``_withdraw_questions``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
         has_withdrawn_approval = not all(origin.listed.values())
         is_in_chat = origin.revisions and origin.is_paused_here and len(origin.interrupts) == 1
         # Any other answer stays as it is, because the ids in a subgraph without checkpoints change with each run.
@@ -516,15 +535,15 @@ class SagaResolver:
         await self._taint_store.load_ids(caller)
         return saga_ref
 
-    async def _withdraw_text_approvals(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
-        """Remove the interrupt of a text approval from the thread. If it is still undecided, its call asks again.
+    async def _withdraw_questions(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Remove a text approval, or the question after a graph's end, from the thread. An open one is asked again.
 
         LangGraph lists an interrupt until its whole superstep has ended. A server would show "May I pay Ada?" again,
         and its user's yes would go to the next question, about Bob. After a Stop, it would take any message for an
         answer, and resume the run.
         """
         for task_id, listed in origin.listed.items():
-            if any(map(is_text_approval, listed)):
+            if any(map(is_text_approval, listed)) or (listed and task_id == last_question.TASK_ID):
                 await self.thread.set_interrupts(task_id, (), caller)
                 self._withdrawn[task_id] = listed
                 # LangGraph would otherwise reject the answer, whose interrupt the task no longer lists.

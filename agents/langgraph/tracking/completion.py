@@ -411,7 +411,7 @@ class CompletionTracker:
         """
         unread = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
         for record in self._calls.calls_within(graph.parent, graph.name):
-            is_optional = self._tools.is_optional(record.tool, in_subgraph=bool(graph.parent))
+            is_optional = self._tools.optional_of(record.tool, in_subgraph=bool(graph.parent)) is True
             if record.is_refused and record.is_answered_in(unread) and not is_optional:
                 blamed = next(iter(self._calls.refused()), record) if record.is_held_back else record
                 self._transaction.fail(self._transaction.own_refusal(blamed.refusal))
@@ -572,8 +572,7 @@ class CompletionTracker:
         args = self._arguments(call, graph)
         record = self._calls.add_blocked(graph.position_at(step), tool, args, call["id"] or "")
         record.description = describe_call(tool, args)
-        is_optional = self._tools.is_optional(tool, in_subgraph=bool(graph.parent))
-        record.may_be_refused = graph.may_continue or is_optional
+        record.declare(self._tools.optional_of(tool, in_subgraph=bool(graph.parent)), excused=graph.may_continue)
         record.refuse(masked(f"{call['name']}: {why}"))
         return record
 

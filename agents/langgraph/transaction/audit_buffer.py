@@ -25,7 +25,7 @@ from pydantic import TypeAdapter
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.models.prices import usage_of
 from countermand.saga.model.types import JsonObject
-from countermand.saga.workflows.messages import ClientDecision, RefusedCall
+from countermand.saga.workflows.messages import ChoiceAboutRest, ClientDecision, ModelDecision, RefusedCall
 
 
 class _BufferedDecision(NamedTuple):
@@ -74,6 +74,10 @@ class AuditDecisionBuffer:
         refusal = RefusedCall(id=uuid.uuid4().hex, tool=tool, args=fast_digest(args), rule=rule)
         self.add(refusal, usage=None, model="")
 
+    def add_choice(self, question: str, *, keeps: bool) -> None:
+        """Buffer a customer's answer to the question of ``optional="ask"``."""
+        self.add(ChoiceAboutRest(id=uuid.uuid4().hex, question=fast_digest(question), keeps=keeps), None, model="")
+
     def dump(self) -> str:
         """Serialize the unsent decisions for a checkpoint, so that they outlast the loss of a served run."""
         return _UNSENT.dump_json(list(self._unsent.copy().values())).decode()
@@ -97,7 +101,7 @@ class AuditDecisionBuffer:
     async def _priced(self, unsent: _BufferedDecision) -> ClientDecision:
         """The decision with its tokens and their cost, if its model has reported any."""
         decision = unsent.decision
-        if isinstance(decision, RefusedCall) or unsent.usage is None:
+        if not isinstance(decision, ModelDecision) or unsent.usage is None:
             return decision
         if "input_tokens" not in unsent.usage:
             # LangChain gives a cached response a usage without tokens, if the original had no usage.

@@ -7,7 +7,7 @@ only if none of the following applies. With the default ``rollback="on_refusal"`
     the run was interrupted                                 pause the saga, until another run resumes it
     the agent has aborted, or the ``check`` has failed      roll back
     the run's work is incomplete                            roll back
-    a call is still refused                                 roll back
+    a call is still refused                                 roll back, unless ``table/open_question.py`` asks first
     none of these                                           commit; with ``keep_open``, wait for the next message
 
 A run can return with incomplete work: an agent has stopped early, a call is still
@@ -23,7 +23,7 @@ from dataclasses import replace
 
 from countermand.agents.langgraph.table.call_table import CallTable
 from countermand.agents.langgraph.table.refusals import replacements_in, unresolved_refusals
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRecord, RestChoice
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
@@ -267,7 +267,7 @@ def _why_not_commit(transaction: Transaction, error: BaseException | None) -> Ro
     if requested.abort_reason:
         return RollbackCause(kind=CauseKind.ABORTED, message=requested.abort_reason)
 
-    if incomplete := _find_incomplete_work(transaction):
+    if incomplete := find_incomplete_work(transaction):
         is_kept = bool(transaction.calls.effects()) and not transaction.options.is_strict
         return incomplete.model_copy(update={"kept": is_kept})
     return _why_refused(transaction)
@@ -283,7 +283,7 @@ def _cause_of(error: Exception) -> RollbackCause:
     return RollbackCause(kind=CauseKind.ERROR, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
 
 
-def _find_incomplete_work(transaction: Transaction) -> RollbackCause | None:
+def find_incomplete_work(transaction: Transaction) -> RollbackCause | None:
     """Return what is missing from the work of a run that has returned without an error."""
     calls = transaction.calls
     if transaction.active_runs or calls.is_midway():
@@ -341,9 +341,16 @@ def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
     """
     if refused.digests.unnamed is not None:
         return f"if {refused.tool} stands for a tool without an effect, list it or a pattern in wrap(reads=[...])"
+    if refused.rest is RestChoice.UNDO:
+        return ""
+    if refused.rest is RestChoice.OFFERED:
+        return (
+            f"{refused.tool} has optional='ask', which asks only in a run with a checkpointer and a thread_id, outside "
+            "a block, a batch and approvals='inbox', and if no other refusal or all_or_none forbids a commit"
+        )
     if_independent = (
-        f"if a run may commit without {refused.tool}, declare it with optional=True; if all calls are independent, "
-        'pass rollback="on_error"'
+        f"if a run may commit without {refused.tool}, declare it with optional=True, or with optional='ask' to let the "
+        'customer decide; if all calls are independent, pass rollback="on_error"'
     )
     # These are the tool's successful calls that were made after the refusal.
     reactions = [record for record in calls.effects() if refused.identity in record.preceding.refused]

@@ -54,7 +54,7 @@ def in_form_of(messages: Sequence[object], added: Sequence[BaseMessage]) -> Sequ
     converted = [
         calls[message.tool_call_id].answer(message.tool_call_id, message.text)
         if isinstance(message, ToolMessage)
-        else {"role": "assistant", "content": message.text}
+        else {"role": "user" if is_from_user(message) else "assistant", "content": message.text}
         for message in added
     ]
     # A provider may reject an id, so only its text shows that the conversation ends with a notice already.

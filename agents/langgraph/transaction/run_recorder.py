@@ -243,9 +243,13 @@ class RunRecorder(BaseCallbackHandler):
 
     async def on_approval_request(self, approval: ApprovalRequest) -> None:
         """Record that a call waits for a person's decision."""
-        calls = for_recording([{"tool": approval.tool, "args": approval.args}])
-        question = RecordedQuestion(value=calls, is_approval=True, approval_id=approval.id)
-        self.recorded.questions[ApprovalRequestRef.about(approval).interrupt_id] = question
+        self.on_question(ApprovalRequestRef.about(approval), approval.tool, approval.args)
+
+    def on_question(self, request: ApprovalRequestRef, tool: str, args: JsonObject) -> None:
+        """Record a question that is answered like the approval of a call."""
+        calls = for_recording([{"tool": tool, "args": args}])
+        question = RecordedQuestion(value=calls, is_approval=True, approval_id=request.id)
+        self.recorded.questions[request.interrupt_id] = question
 
     def end(self, output: object, interrupts: Sequence[Interrupt], error: BaseException | None) -> None:
         """Record how the run has stopped. ``output`` is None unless it has reached its end."""

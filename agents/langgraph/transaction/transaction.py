@@ -25,7 +25,7 @@ from langgraph.config import get_stream_writer
 from langgraph.runtime import get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.agents.langgraph.approvals import TextApprovalPrompt
+from countermand.agents.langgraph.approvals import CustomerReplies, TextApprovalPrompt
 from countermand.agents.langgraph.graph_tools import GraphTools
 from countermand.agents.langgraph.options import CHOSEN_ROLLBACK, TransactionOptions, nest
 from countermand.agents.langgraph.table.attempts import ToolAttemptResult
@@ -211,6 +211,7 @@ class Transaction:
         active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
         caller_threads: The application's Python threads, which run the undos of their own calls while they wait.
         text_approvals: With ``approvals="text"``, the approval for which each graph run waits, by the run's name.
+        replies: What the customer has written in reply to one.
     """
 
     def __init__(
@@ -246,6 +247,7 @@ class Transaction:
         self.active_runs: set[object] = set()
         self.caller_threads = CallerThreads()
         self.text_approvals: dict[str, TextApprovalPrompt] = {}
+        self.replies = CustomerReplies()
 
         # The model calls since the user's last message.
         self._model_calls = 0
@@ -267,6 +269,11 @@ class Transaction:
     def policy(self) -> Policy:
         """The option ``policy``, or else one without rules."""
         return self.options.policy or Policy()
+
+    @property
+    def asks_in_text(self) -> bool:
+        """Whether a question is a sentence. A served run takes its decisions from the inbox, and not from the chat."""
+        return self.options.approvals == "text" and not self.served
 
     @property
     def is_finished(self) -> bool:

@@ -18,6 +18,7 @@ from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.history.load import read_report
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
 from countermand.saga.model.access import Ownership
+from countermand.saga.model.reports import KEEP_THE_REST
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.guidance import outcome_of
@@ -182,12 +183,13 @@ async def approve(call: RequestContext, approval: ApprovalInput) -> JsonValue:
 
 
 async def answer(call: RequestContext, approval: ApprovalInput) -> JsonValue:
-    """Let a conversation's user decide an interrupt or a breakpoint of its graph, but no approval of the policy."""
-    if not call.site.users_answer:
-        raise RequestDenied("only an approver can answer here: start the page with --users-answer to change that")
+    """Let a conversation's user decide a question that is meant for them, but no approval of the policy."""
     report = await read_report(call.site.client, approval.saga)
     waiting = report.approvals if report else ()
-    if not any(request.id == approval.id and request.rule == INTERRUPT for request in waiting):
+    rule = next((request.rule for request in waiting if request.id == approval.id), None)
+    if rule != KEEP_THE_REST and not call.site.users_answer:
+        raise RequestDenied("only an approver can answer here: start the page with --users-answer to change that")
+    if rule not in {INTERRUPT, KEEP_THE_REST}:
         raise RequestDenied("this is no open question of the agent; only an approver can decide other requests")
     return await approve(call, approval)
 

@@ -53,12 +53,12 @@ from countermand.agents.chat.attachments import file_block
 from countermand.agents.chat.client import read_newest_request
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState, parse_turn_id, turn_id_of
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.reports import KEEP_THE_REST, ApprovalRequest
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.failures import EXPECTED, describe
-from countermand.servers.access.users import NotFound, Permission, RequestDenied
+from countermand.servers.access.users import GRANTS, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions
-from countermand.servers.web.actions import ApprovalInput, approve
+from countermand.servers.web.actions import ApprovalInput, answer, approve
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.events import open_topic
 from countermand.servers.web.sign_in import user_of
@@ -179,11 +179,13 @@ class AgUiRun:
     async def _resume(self, entries: list[ResumeEntry]) -> AcceptedTurn:
         """Apply the client's decisions, and return the turn to follow. All are checked before the first is applied."""
         decisions = [_decision(entry) for entry in entries]
+        is_approver = Permission.APPROVE in GRANTS[self.call.user.role]
+        permission, decide = (Permission.APPROVE, approve) if is_approver else (Permission.CHAT, answer)
         for decision in decisions:
-            await decision.check(self.call, Permission.APPROVE)
+            await decision.check(self.call, permission)
         turns = [await _own_turn(self.call, decision.saga) for decision in decisions]
         for decision in decisions:
-            await approve(self.call, decision)
+            await decide(self.call, decision)
             self._decided_approvals.add(decision.id)
         # A run's interrupts are all of one turn. ``_own_turn`` is still called for each, to check its owner.
         return turns[-1]
@@ -351,10 +353,11 @@ def _outcome(
 def _interrupt(request: ApprovalRequest, call_id: str) -> Interrupt:
     """Convert an approval request to an interrupt. Its id has the call's digest, so an answer fits only this call."""
     cost = f" It costs {request.cost}." if request.cost else ""
+    call = f"{request.agent or 'The saga'} wants to call {request.tool}.{cost} Undo: {request.undo}"
     return Interrupt(
         id=f"{request.id}@{request.digest}",
         reason="approval",
-        message=f"{request.agent or 'The saga'} wants to call {request.tool}.{cost} Undo: {request.undo}",
+        message=str(request.args["question"]) if request.rule == KEEP_THE_REST else call,
         tool_call_id=call_id,
         response_schema=AgUiResumePayload.model_json_schema(),
         expires_at=request.expires.isoformat(),

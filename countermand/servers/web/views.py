@@ -23,6 +23,7 @@ from countermand.saga.model.exception_formatting import without_detail, without_
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import (
+    KEEP_THE_REST,
     UNFINISHED,
     ApprovalRequest,
     CompensationStatus,
@@ -157,7 +158,7 @@ def _for_customer(step: StepView) -> StepView:
     # The values that a call would overwrite are for its approver, and may be another customer's.
     approval = step.approval and step.approval.model_copy(update={"current": None})
     # A graph's own question is written for its user, and may have a link with a token. A call's secrets are masked.
-    if approval and approval.tool != INTERRUPT:
+    if approval and approval.tool not in {INTERRUPT, KEEP_THE_REST}:
         approval = approval.model_copy(update={"args": step.args})
     # A result may have more than the agent has told the user, such as an artifact, or what a node has fetched.
     return step.model_copy(

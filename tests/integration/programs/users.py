@@ -391,7 +391,8 @@ class InProcessUser:
             self._update_state()
         if at_pause == "no answer" and [*map(is_approval, questions)] == [True] and self._case.user.approvals == "text":
             self._has_answered = True
-            return Command(resume={questions[0].id: "yes, but first: what does it cost?"})
+            # Any words would reach the model, in place of the result that its script expects.
+            return Command(resume={questions[0].id: " "})
         if not questions or at_pause in {"no answer", "update"}:
             return None
         answered = questions[:1] if self._case.user.answers == "one" else questions

@@ -17,7 +17,14 @@ from countermand.cli.terminal.interruption import read_answer
 from countermand.saga.model.exception_formatting import as_time, as_title
 from countermand.saga.model.masking import why_never_stored
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import (
+    KEEP_THE_REST,
+    ApprovalRequest,
+    CompensationStatus,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+)
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.policy.approvals import MAX_REASON
 from countermand.saga.revocation.preview import ExpectedOutcome, SagaPreview
@@ -139,7 +146,7 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     if _is_interrupt(request):
         answer = _read_storable_answer(console)
         return bool(answer), answer
-    return confirm(console, "Approve?"), ""
+    return confirm(console, "Keep the rest?" if request.rule == KEEP_THE_REST else "Approve?"), ""
 
 
 def _read_storable_answer(console: Console) -> str:
@@ -159,7 +166,9 @@ def _is_interrupt(request: ApprovalRequest) -> bool:
 
 def describe(console: Console, request: ApprovalRequest) -> None:
     """Show what waits for the user's decision. ``approvals list`` has the details for operators."""
-    if _is_interrupt(request):
+    if request.rule == KEEP_THE_REST:
+        console.print(one_line(str(request.args.get("question"))), style="bold", markup=False, soft_wrap=True)
+    elif _is_interrupt(request):
         _describe_interrupt(console, request.args.get("question"))
     else:
         _describe_call(console, request)

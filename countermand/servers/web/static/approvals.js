@@ -80,19 +80,42 @@ function introduction({ agent, tool, cost }) {
   return h("p", null, caller, " wants to call ", h("code", null, tool), price, ".");
 }
 
+async function decide({ id, digest }, event, granted) {
+  const form = event.target.closest("form");
+  const buttons = [...form.querySelectorAll("button")];
+  for (const button of buttons) button.disabled = true;
+  const reason = form.elements.reason?.value ?? "";
+  await act(may("approve") ? "approvals" : "answers", { id, digest, granted, reason });
+  for (const button of buttons) button.disabled = false;
+}
+
+/** Whether a request asks its customer, after a refusal, whether to keep the rest. */
+export function isChoice({ rule }) {
+  return rule === "keep_the_rest";
+}
+
+function choiceForm(request) {
+  return h(
+    "form",
+    { class: "approval", "data-key": `approve-${request.id}`, onsubmit: (event) => event.preventDefault() },
+    h("p", null, request.args.question),
+    h("p", { class: "soft" }, `Without an answer by ${moment(request.expires)}, the rest is undone.`),
+    (may("approve") || may("chat")) &&
+      h(
+        "div",
+        { class: "decide" },
+        h("button", { type: "button", onclick: (event) => decide(request, event, false) }, "No, undo it"),
+        h("button", { type: "button", class: "main", onclick: (event) => decide(request, event, true) }, "Yes, keep it"),
+      ),
+  );
+}
+
 /** A call, what it is about, and the buttons to decide. */
 export function approvalForm(request, subjects) {
+  if (isChoice(request)) return choiceForm(request);
   const mayDecide = may("approve") || (app.me.answers && request.rule === "interrupt" && !request.requester);
   const label = isQuestion(request) ? "Answer" : "Reason";
   const placeholder = isQuestion(request) ? "Your answer" : "Reason (optional)";
-  const decide = async (event, granted) => {
-    const form = event.target.closest("form");
-    const buttons = [...form.querySelectorAll("button")];
-    for (const button of buttons) button.disabled = true;
-    const reason = form.elements.reason.value;
-    await act(may("approve") ? "approvals" : "answers", { id: request.id, digest: request.digest, granted, reason });
-    for (const button of buttons) button.disabled = false;
-  };
   return h(
     "form",
     { class: "approval", "data-key": `approve-${request.id}`, onsubmit: (event) => event.preventDefault() },
@@ -113,9 +136,9 @@ export function approvalForm(request, subjects) {
         "div",
         { class: "decide" },
         h("input", { name: "reason", "aria-label": label, placeholder, maxlength: 1000 }),
-        h("button", { type: "button", onclick: (event) => decide(event, false) }, "Refuse"),
+        h("button", { type: "button", onclick: (event) => decide(request, event, false) }, "Refuse"),
         request.requester !== app.me.name &&
-          h("button", { type: "button", class: "main", onclick: (event) => decide(event, true) }, "Approve"),
+          h("button", { type: "button", class: "main", onclick: (event) => decide(request, event, true) }, "Approve"),
       ),
   );
 }

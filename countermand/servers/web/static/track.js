@@ -2,7 +2,7 @@
 
 import { may } from "./app.js";
 import { h, icon } from "./dom.js";
-import { approvalForm, titleOfCall } from "./approvals.js";
+import { approvalForm, isChoice, titleOfCall } from "./approvals.js";
 import { between, count, duration, fields, moment, ordinal, title } from "./words.js";
 
 const PROBED = {
@@ -101,7 +101,7 @@ function nodes(step) {
 
 /** A step's outcome in words, and its tone. */
 function doing(step) {
-  if (step.approval) return ["Waits for approval", "waiting"];
+  if (step.approval) return [isChoice(step.approval) ? "Waits for the customer" : "Waits for approval", "waiting"];
   if (step.pending) return ["Pending", "waiting"];
   if (step.queued) return ["Queued until the commit", "waiting"];
   if (step.lock_wait) return [`Waits for ${step.lock_wait.lock}, held by ${step.lock_wait.holder}`, "waiting"];

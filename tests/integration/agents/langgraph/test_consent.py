@@ -44,13 +44,14 @@ def test_a_second_approval_needs_an_id_or_a_key(sagas, asked_by, named_by):
     assert desk.booked == ["seat", "yacht"]
 
 
-def test_the_first_question_may_be_asked_again(sagas):
+def test_a_reply_that_decides_nothing_leaves_the_next_answer_free_of_an_id(sagas):
     desk, agent, yes = two_approvals(sagas, "text")
 
-    agent.invoke(Command(resume="what does it cost?"), THREAD)
+    (changed,) = agent.invoke(Command(resume="I would rather have a yacht"), THREAD)["__interrupt__"]
+    assert ("yacht" in changed.value, desk.made) == (True, [])
     agent.invoke(Command(resume=yes), THREAD)
 
-    assert desk.booked == ["seat"]
+    assert desk.booked == ["yacht"]
 
 
 def test_the_answer_to_a_nodes_question_approves_no_call(sagas):
