@@ -184,11 +184,11 @@ class CustomerChoice(FrozenModel):
         """Ask about the effects that remain according to a notice."""
         opening = "A part of your request could not be done"
         sentences = [
-            f"{opening} ({kept.reason})." if kept.reason else f"{opening}.",
+            _as_sentence(f"{opening}: {kept.reason}" if kept.reason else opening),
             f"Not done: {_listed(kept.not_done)}." if kept.not_done else "",
             f"Done so far: {_listed(kept.remaining)}." if kept.remaining else "",
             "Some of that can't be undone." if is_irreversible else "",
-            "Shall I go on with the rest, or undo it?" if goes_on else "Shall I keep the rest, or undo it?",
+            "Shall I go on with the rest?" if goes_on else "Shall I keep that?",
             f"Please answer yes to {'go on' if goes_on else 'keep it'}, or no to undo it.",
         ]
         return cls(

@@ -1,7 +1,5 @@
 """Writes the questions of ``table/open_question.py`` as interrupts, in the forms of approvals, and takes their answers.
 
-    Could not cancel booking 17 (no such booking). Done so far: table for two. Shall I keep that? ...
-
 The coroutines run on the engine's loop.
 """
 
@@ -14,12 +12,11 @@ from countermand.agents.langgraph.approvals import ApprovalAnswer, ApprovalReque
 from countermand.agents.langgraph.table.open_question import OpenQuestion, Topic, left_out, undecided_call
 from countermand.agents.langgraph.table.rows import CallRecord
 from countermand.agents.langgraph.transaction.commit import find_incomplete_work
-from countermand.agents.langgraph.transaction.rollback_notices import read_steps
+from countermand.agents.langgraph.transaction.rollback_notices import calls_of
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.notices import CustomerChoice, NoticeRequest, build_notice, in_own_words, texts_in
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.reports import KEEP_THE_REST, CauseKind, RollbackCause, SagaReport, SagaState
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 
@@ -63,9 +60,8 @@ async def _choice(transaction: Transaction, refused: CallRecord, *, goes_on: boo
     so_far = await saga.status() if saga.started else SagaReport(id=saga.id, state=SagaState.OPEN)
     cause = RollbackCause(kind=CauseKind.REFUSED, message=refused.refusal, kept=True)
     report = so_far.model_copy(update={"state": SagaState.KEPT, "cause": cause})
-    steps, tools = await read_steps(await transaction.engine.client(), report) if report.steps else ([], Toolset())
     request = NoticeRequest(report=report, principal=saga.start.principal, thread_id=transaction.threads.first_id)
-    notice = build_notice(request, steps, tools)
+    notice = build_notice(request, await calls_of(transaction, report))
     has_pivot = any(effect.is_pivot for effect in transaction.calls.effects())
     return CustomerChoice.about(notice, goes_on=goes_on, is_irreversible=has_pivot)
 

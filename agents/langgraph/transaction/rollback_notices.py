@@ -68,13 +68,17 @@ async def texts_of(
         earlier=earlier,
         untold=untold,
     )
-    # A run without a call may never have connected.
-    has_history = bool(report.steps) or transaction.saga_client.started
-    calls = await read_calls(await transaction.engine.client(), report) if has_history else RecordedCalls([], Toolset())
+    calls = await calls_of(transaction, report)
     # The customer of a served run reads the notice of its turn, which ``GraphHost`` writes.
     renderer = None if transaction.served else transaction.options.notice
     notice = await render(build_notice(request, calls), renderer)
     return OutcomeTexts(notice, _details(report, calls.steps))
+
+
+async def calls_of(transaction: Transaction, report: SagaReport) -> RecordedCalls:
+    """Read the calls of a saga. A run without a call may never have connected, and does not do so for this."""
+    has_history = bool(report.steps) or transaction.saga_client.started
+    return await read_calls(await transaction.engine.client(), report) if has_history else RecordedCalls([], Toolset())
 
 
 async def read_calls(client: Client, report: SagaReport) -> RecordedCalls:
