@@ -30,8 +30,8 @@ from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.types import StepContext
 from countermand.saga.records.reservations import LimitReservation
+from countermand.saga.records.sealing import prepare
 from countermand.saga.records.shared_database import SharedDatabase
-from countermand.saga.records.store import prepare
 
 CLIENTS = 8
 

@@ -32,7 +32,7 @@ from countermand.cli.options.sagas import reading_client
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog
-from countermand.saga.records.listing import read_overview
+from countermand.saga.records.overview import read_overview
 from countermand.saga.records.search import SagaQuery
 
 LINES = 20

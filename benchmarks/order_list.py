@@ -26,9 +26,10 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.listing import search_sagas
+from countermand.saga.records.sealing import prepare
 from countermand.saga.records.search import SagaQuery
 from countermand.saga.records.statements import SagaRecordWrite
-from countermand.saga.records.store import SagaRecordStore, prepare, records_of
+from countermand.saga.records.store import SagaRecordStore, records_of
 from countermand.saga.storage.database import open_database, writing
 from countermand.testing.servers import temporal_local
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from temporalio.client import Client
 
-from countermand.agents.batch.outcomes import LineResult, read_result, reason_of
+from countermand.agents.batch.outcomes import LineResult, read_result
 from countermand.agents.batch.snapshot import read_snapshot
 from countermand.agents.batch.state import EndedAttempt
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -14,6 +14,7 @@ from countermand.saga.history.runs import read_closed
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport
 from countermand.saga.model.types import CallOutcome, FrozenModel
+from countermand.saga.records.facts import reason_of
 from countermand.saga.recovery.saga_reader import detail_of
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def group_failures(failed: Iterable[tuple[str, RollbackCause | None]]) -> tuple[
     groups: dict[tuple[str, CauseKind, str], list[RollbackCause]] = {}
     for tool, cause in failed:
         if cause and cause.kind is not CauseKind.REVOKED:
-            groups.setdefault((tool, cause.kind, reason_of(cause)), []).append(cause)
+            groups.setdefault((tool, cause.kind, reason_of(cause.message)), []).append(cause)
     failures = [
         FailureGroup(tool=tool, kind=kind, lines=len(causes), message=causes[0].message)
         for (tool, kind, _), causes in groups.items()

@@ -1,9 +1,8 @@
 """The outcome of an attempt at a line, and the money that it moved.
 
-A tool declares how it moves money with ``money=``: as a hold, a capture or a refund.
+A line keeps its money, because a batch's totals outlast the erasure of a saga. ``saga/records/money.py`` has the rule.
 """
 
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -17,40 +16,26 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.ledger.steps import amounts_by_step
-from countermand.saga.model.exception_formatting import as_one_line, without_detail
-from countermand.saga.model.policy import Money, in_major_units
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import (
     CauseKind,
-    CompensationStatus,
-    RollbackCause,
     SagaReport,
     SagaState,
     StepReport,
 )
-from countermand.saga.model.tool_options import MoneyMove
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, FrozenModel, StoredModel
+from countermand.saga.model.types import FrozenModel, StoredModel
+from countermand.saga.records.facts import reason_of
+from countermand.saga.records.money import Amounts, MoneyKind, MoneyStep, by_currency, money_of
 from countermand.saga.recovery.saga_reader import detail_of
 
 if TYPE_CHECKING:
     from countermand.agents.chat.turn_io import TurnResult
 
 
-_NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
-"""A word with a digit, such as a request's id or a time."""
-
-Amounts = dict[str, int]
-"""Minor units by currency."""
-
-
 def money(amounts: Amounts) -> str:
     """Amounts in major units, such as 185.00 USD."""
     return " + ".join(by_currency(amounts)) or "nothing"
-
-
-def by_currency(amounts: Amounts) -> list[str]:
-    """Each amount in major units."""
-    return [in_major_units(amount, currency) for currency, amount in sorted(amounts.items())]
 
 
 class MoneyMoved(FrozenModel):
@@ -104,13 +89,8 @@ def line_outcome_of(result: LineResult | TurnResult | None, tools: Toolset) -> L
         return LineOutcome(TurnOutcome.NEEDS_ATTENTION)
     cause = result.saga.cause
     # The message may quote a user, and the outcome stays when that user is erased.
-    reason = digest(reason_of(cause)) if cause else ""
+    reason = digest(reason_of(cause.message)) if cause else ""
     return LineOutcome(result.ending, reason, money_moved(result.saga.steps, result.amounts, tools))
-
-
-def reason_of(cause: RollbackCause) -> str:
-    """A cause's message without its ids and times, so that it is equal for lines that fail for one reason."""
-    return _NUMBERED.sub("…", as_one_line(without_detail(cause.message)))
 
 
 def recorded_outcome(record: ClosedSaga) -> TurnOutcome:
@@ -139,35 +119,10 @@ def money_moved(steps: Sequence[StepReport], amounts: Mapping[int, Mapping[str, 
     if not amounts:
         # A command that only reads would import the application to look up a tool.
         return MoneyMoved()
-    moves: dict[MoneyMove, list[tuple[StepReport, Money | None]]] = {"hold": [], "capture": [], "refund": []}
-    for step in steps:
-        tool = tools.find(step.tool)
-        # A repeated step only reuses the result of an earlier call.
-        if tool and tool.money and not step.repeated:
-            amount = amounts.get(step.no, {}).get(tool.money_fields[0])
-            moves[tool.money].append((step, amount))
-
-    last_held = next((amount for _, amount in reversed(moves["hold"]) if amount), None)
-    is_hold_undone = any(step.compensation is CompensationStatus.DONE for step, _ in moves["hold"])
-    taken = Counter[str]()
-    returned = Counter[str]()
-    for step, captured in moves["capture"]:
-        is_undone = step.compensation is CompensationStatus.DONE
-        # Say a capture has timed out, so it has no result with an amount. If it was undone, it counts as having taken
-        # the amount of the saga's last hold.
-        has_taken = step.outcome is CallOutcome.DONE or is_undone
-        amount = captured or last_held
-        if amount is None or not has_taken:
-            continue
-        taken[amount.currency] += amount.amount
-
-        # If the capture's own undo has failed, the undo of its hold may still have returned the money.
-        is_returned_by_hold = step.compensation is CompensationStatus.FAILED and is_hold_undone
-        if is_undone or is_returned_by_hold:
-            returned[amount.currency] += amount.amount
-
-    for step, amount in moves["refund"]:
-        # A refund that was itself undone has returned nothing.
-        if amount and step.outcome is CallOutcome.DONE and not step.was_undone:
-            returned[amount.currency] += amount.amount
-    return MoneyMoved(taken=taken, returned=returned)
+    moves = [
+        MoneyStep(step, tool.money, amounts.get(step.no, {}).get(tool.money_fields[0]))
+        for step in steps
+        if (tool := tools.find(step.tool)) and tool.money
+    ]
+    total = money_of(moves)
+    return MoneyMoved(taken=total[MoneyKind.TAKEN], returned=total[MoneyKind.RETURNED])

@@ -14,7 +14,7 @@ from temporalio.client import Client, WorkflowExecution
 
 from countermand.agents.batch.failures import FailureGroup, current_report, failed_tool, group_failures
 from countermand.agents.batch.lines import InvalidBatchLine
-from countermand.agents.batch.outcomes import Amounts, read_result
+from countermand.agents.batch.outcomes import read_result
 from countermand.agents.batch.snapshot import read_snapshot
 from countermand.agents.batch.state import INVALID, BatchItem, EndedAttempt
 from countermand.agents.batch.store import HAS_STARTED
@@ -24,6 +24,7 @@ from countermand.saga.audit.database import JobItemRow
 from countermand.saga.history.temporal_queries import bounded_gather, quoted
 from countermand.saga.model.reports import Residual, RollbackCause, SagaReport
 from countermand.saga.model.types import FrozenModel
+from countermand.saga.records.money import Amounts
 
 
 class BatchLineResult(FrozenModel):

@@ -16,7 +16,7 @@ from pydantic import Field
 
 from countermand.agents.batch.limits import LINES_PER_RUN, MAX_CONCURRENCY, MAX_WAITING
 from countermand.agents.batch.lines import BatchLine, saga_id
-from countermand.agents.batch.outcomes import Amounts, LineOutcome, MoneyMoved
+from countermand.agents.batch.outcomes import LineOutcome, MoneyMoved
 from countermand.agents.batch.templates import Wording, distinct
 from countermand.agents.chat.line_waits import BatchLineWait
 from countermand.agents.chat.served_graph import ServedGraph
@@ -25,6 +25,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal, SagaOptions
 from countermand.saga.records.jobs import QUEUED, RUNNING
+from countermand.saga.records.money import Amounts
 
 FAILED = frozenset({TurnOutcome.COMPENSATED, TurnOutcome.NO_EFFECT})
 """The outcomes of the lines that ``--retry-failed`` runs again."""

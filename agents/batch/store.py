@@ -290,9 +290,11 @@ async def load_batch(
     return replace(batch, items=items, outdated=outdated)
 
 
-async def load_states(client: Client, stored_tenant: str) -> list[BatchState]:
-    """Read the states of all batches of a tenant. Raises ``AuditError`` as ``load_batch`` does."""
-    query = select(JobRow).filter_by(namespace=client.namespace, tenant=stored_tenant).where(JobRow.name.is_not(None))
+async def load_states(client: Client, stored_tenant: str | None) -> list[BatchState]:
+    """Read the states of all batches of a tenant, or of all tenants. Raises ``AuditError`` as ``load_batch`` does."""
+    query = select(JobRow).filter_by(namespace=client.namespace).where(JobRow.name.is_not(None))
+    if stored_tenant is not None:
+        query = query.filter_by(tenant=stored_tenant)
     rows = await database_of(client).read(lambda connection: connection.execute(query).all())
     bodies = {_location_of_state(client, job.name, job.id, job.tenant, job.account): job.body for job in rows}
     return await unseal_all(client, bodies, BatchState)

@@ -46,8 +46,9 @@ from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import AttemptPipeline
+from countermand.saga.records.sealing import AuditWriter
 from countermand.saga.records.shared_database import SharedDatabase
-from countermand.saga.records.store import AuditWriter, SagaRecordStore
+from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.recovery.completion_delivery import deliver_completion
 from countermand.saga.recovery.janitor import sweep_activity, sweeping
 from countermand.saga.recovery.late_results import hold_late_result, reopen_later

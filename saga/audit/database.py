@@ -88,11 +88,11 @@ class TreeHeadRow(LogTables):
 
 
 # The record of closed sagas. Times are microseconds since 1970. Only what the audit log shows too is in plain text: ids
-# of sagas and users, states, times and tools' names.
+# of sagas and users, states, times and tools' names. So are the amounts of money, which SQL has to add up.
 
 
 class RecordRow(LogTables):
-    """One execution of a saga, in its latest state. ``failed_tool`` is empty unless a step caused a rollback."""
+    """One execution of a saga, in its latest state. Only release 0.7 fills ``failed_tool``."""
 
     __tablename__ = "saga_records"
     __table_args__ = (
@@ -167,6 +167,41 @@ class WordIndexRow(LogTables):
     key: Mapped[bytes] = mapped_column(LargeBinary)
 
 
+class FactsRow(LogTables):
+    """A record's ``SagaFacts`` in an envelope, as of its version at ``leaf``. No receipt signs what is derived."""
+
+    __tablename__ = "saga_facts"
+
+    record: Mapped[int] = mapped_column(_SERIAL, primary_key=True, autoincrement=False)
+    leaf: Mapped[int] = mapped_column(BigInteger)
+    ending: Mapped[str] = mapped_column(String(32))
+    lacks_tool: Mapped[str | None] = mapped_column(String(256), index=True)
+    facts: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class AmountRow(LogTables):
+    """An amount in a record's facts, in minor units. One that is not known has the ``kind`` "unknown"."""
+
+    __tablename__ = "saga_amounts"
+    __table_args__ = ({"sqlite_with_rowid": False},)
+
+    record: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    kind: Mapped[str] = mapped_column(String(16), primary_key=True)
+    currency: Mapped[str] = mapped_column(String(3), primary_key=True)
+    amount: Mapped[int] = mapped_column(BigInteger)
+
+
+class FailureRow(LogTables):
+    """A failure in a record's facts: the keyed digest of its tool and cause. ``part`` is the call or the undo."""
+
+    __tablename__ = "saga_failures"
+    __table_args__ = ({"sqlite_with_rowid": False},)
+
+    record: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    failure: Mapped[str] = mapped_column(String(12), primary_key=True)
+    part: Mapped[str] = mapped_column(String(4))
+
+
 class OncePerClaimRow(LogTables):
     """The step that last claimed a business action (``once_per``). The row expires with its saga's record.
 
@@ -183,7 +218,7 @@ class OncePerClaimRow(LogTables):
 
 
 class SagaCountRow(LogTables):
-    """The number of records per tenant, start hour (since 1970), state and failed tool, precomputed for overviews."""
+    """Nothing reads this table. Workers of release 0.7 write to it, and may still be running during an upgrade."""
 
     __tablename__ = "saga_counts"
     __table_args__ = ({"sqlite_with_rowid": False},)
@@ -356,6 +391,7 @@ SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=5)
 SEALED_RECORDS = (
     RecordVersionRow.line,
     RecordVersionRow.body,
+    FactsRow.facts,
     WordIndexRow.key,
     OncePerClaimRow.step,
     DailyTotalRow.total,

@@ -196,6 +196,8 @@ class AuditLog:
         self._waiting: deque[_PendingAppend] = deque()
         self._unpublished: tuple[TreeHead, LogId] | None = None
         self._writer = ThreadPoolExecutor(1, "countermand-audit")
+        # For what precedes an append. In an outage, these threads block, and the event loop's own must not.
+        self.readers = ThreadPoolExecutor(2, "countermand-audit-read")
 
     @classmethod
     def in_folder(
@@ -258,6 +260,7 @@ class AuditLog:
 
     def close(self) -> None:
         """Finish the appends that have begun, and close the connections."""
+        self.readers.shutdown()
         self._writer.shutdown()
         self.engine.dispose()
         self._salts.close()

@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, select
 
 from countermand.saga.audit.chain import (
     AuditReceipt,
@@ -28,12 +28,10 @@ from countermand.saga.audit.chain import (
     sha256,
 )
 from countermand.saga.audit.database import (
-    HOUR,
     OncePerClaimRow,
     ReceiptRow,
     RecordRow,
     RecordVersionRow,
-    SagaCountRow,
     SearchTermRow,
     StoredEntry,
     StoredLeaf,
@@ -412,7 +410,6 @@ def check_records(connection: Connection, keyring: Keyring) -> Iterator[AuditFin
             yield AuditFinding(kind=AuditFindingKind.RECORD_EDITED, message=fault, saga=str(saga))
         else:
             yield from _check_indexed(connection, record, versions)
-    yield from _check_counts(connection)
 
 
 def _check_indexed(connection: Connection, record: int, versions: Sequence[StoredSagaRecord]) -> Iterator[AuditFinding]:
@@ -436,16 +433,3 @@ def _check_indexed(connection: Connection, record: int, versions: Sequence[Store
         if connection.scalar(select(OncePerClaimRow.action).filter_by(action=action)) is None:
             message = f"its claim of {action} was deleted, so once_per may let that call be made again"
             yield AuditFinding(kind=AuditFindingKind.CLAIM_MISSING, message=message, saga=latest.saga)
-
-
-def _check_counts(connection: Connection) -> Iterator[AuditFinding]:
-    """Count the records again, and compare the result with the precomputed counts that the overview shows."""
-    groups = (RecordRow.tenant, (RecordRow.started // HOUR).label("hour"), RecordRow.state, RecordRow.failed_tool)
-    actual = connection.execute(select(*groups, func.count()).group_by(*groups))
-    stored = connection.execute(
-        select(SagaCountRow.tenant, SagaCountRow.hour, SagaCountRow.state, SagaCountRow.failed_tool, SagaCountRow.sagas)
-    )
-    if set(map(tuple, actual)) != set(map(tuple, stored)):
-        yield AuditFinding(
-            kind=AuditFindingKind.INDEX_EDITED, message="the counts of the overview differ from the records"
-        )

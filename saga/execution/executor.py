@@ -124,6 +124,10 @@ class SagaExecutor:
         """Set the tools that have run outside the saga, which the cause of a rollback names."""
         self._ledger.undeclared = tools
 
+    def record_request(self, text: str) -> None:
+        """Keep the words of the saga's request, by which a search finds it."""
+        self._ledger.said = f"{self._ledger.said}\n{text}".strip()
+
     def record_response(self, response: JsonObject) -> None:
         """Set the response that the saga's record keeps for a repeated request."""
         self._ledger.response = response

@@ -15,10 +15,11 @@ from countermand.saga.execution.metrics import record_saga_metrics
 from countermand.saga.execution.size_limits import repeated_steps, slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_locks import StepLocks
-from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga, FailedCall
 from countermand.saga.history.temporal_queries import publish_state
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.reports import (
@@ -31,11 +32,14 @@ from countermand.saga.model.reports import (
     SagaReport,
     SagaState,
 )
-from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, Principal, SagaOptions, StepContext
 from countermand.saga.model.workflow_helpers import next_segment
 
 _RECORD_BYTES = 128_000
 """The record's budget for arguments and results. The append activity reads the rest from the history."""
+
+_SAID_CHARACTERS = 4_000
+_FAILED_CALLS = 100
 
 _GIVING_UP = {CauseKind.ABORTED, CauseKind.ERROR, CauseKind.NOT_COMMITTED, CauseKind.REFUSED, CauseKind.NO_EFFECT}
 """The causes with which an agent's run ends when it gives up."""
@@ -56,6 +60,7 @@ class SagaLedger:
         undeclared: The tools that have run outside the saga, and that no rollback undoes.
         response: What a repeat of the saga's request returns.
         thread: The thread or the conversation in which the saga runs.
+        said: The words of the saga's request, by which a search finds it.
         four_eyes: Whether a job that revokes the saga needs the confirmation of a second person.
     """
 
@@ -72,6 +77,7 @@ class SagaLedger:
         self.undeclared = tuple(sorted({tool for step in steps for tool in step.call.undeclared}))
         self.response: JsonObject = {}
         self.thread = ""
+        self.said = ""
         self.four_eyes = False
         self.started = workflow.info().workflow_start_time
         self._entered: datetime | None = None
@@ -176,7 +182,7 @@ class SagaLedger:
         await self.locks.flush()
 
     def _record(self, report: SagaReport, decided: datetime) -> ClosedSaga | None:
-        """Build the saga's record, or return None if the saga only read or committed no effect."""
+        """Build the saga's record; None if it only read or committed no effect, and nobody would look for it."""
         # A duplicate step only has the result of an earlier call (``once_per``), so no revocation may undo it.
         effects = [
             step
@@ -185,12 +191,15 @@ class SagaLedger:
         ]
         # A saga that has only got earlier results needs a record, or "the last order" would be the one before it.
         has_repeat = report.state in LASTING and any(step.was_done_before for step in self.steps)
-        if not effects and not has_repeat:
-            return None
         # A ``once_per`` claim needs a record even without an effect, because the claim is deleted with the record.
         leaves_something = any(step.may_be_in_effect or step.once_per.claims for step in effects)
-        if report.state is SagaState.COMMITTED and not leaves_something and not has_repeat:
-            return None
+        origin = None
+        if not has_repeat and (not effects or (report.state is SagaState.COMMITTED and not leaves_something)):
+            # Each line of a batch is an order. A message in a conversation is one only if it has led to a call.
+            if not self.said or (self.thread and not effects):
+                return None
+            origin = self._origin()
+            effects = []
 
         return ClosedSaga(
             id=self.saga_id,
@@ -209,6 +218,28 @@ class SagaLedger:
             thread=self.thread,
             four_eyes=self.four_eyes,
             is_resumed=next_segment().no > 1,
+            said=self.said[:_SAID_CHARACTERS],
+            failed_calls=self._failed_calls()[-_FAILED_CALLS:],
+            origin=origin,
+        )
+
+    def _origin(self) -> StepContext:
+        """What a first step would say about the saga."""
+        return StepContext(
+            saga_id=self.saga_id,
+            step_no=1,
+            key="",
+            execution=next_segment().saga.execution,
+            principal=self.principal,
+            undeclared=self.undeclared,
+        )
+
+    def _failed_calls(self) -> tuple[FailedCall, ...]:
+        """The calls that have failed by themselves."""
+        return tuple(
+            FailedCall(step.tool.name, step.no, as_one_line(without_detail(failure.message)))
+            for step in self.steps
+            if (failure := step.forward.failure) and failure.kind is not CauseKind.CANCELLED and not step.is_pause
         )
 
     def _for_record(self, step: SagaStep) -> RecordedStep:
@@ -219,14 +250,10 @@ class SagaLedger:
     def _failed_tool(self, cause: RollbackCause) -> str | None:
         """The name of the tool whose call has caused the rollback, if any has."""
         if cause.step_no:
-            failed = [step for step in self.steps if step.no == cause.step_no]
+            failed = [step.tool.name for step in self.steps if step.no == cause.step_no]
         elif cause.kind in _GIVING_UP:
             # An agent that gives up after a refusal names no step, so the last call that failed by itself is blamed.
-            failed = [
-                step
-                for step in self.steps
-                if step.forward.failure and step.forward.failure.kind is not CauseKind.CANCELLED and not step.is_pause
-            ]
+            failed = [call.tool for call in self._failed_calls()]
         else:
             return None
-        return failed[-1].tool.name if failed else None
+        return failed[-1] if failed else None

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from operator import not_
+from typing import NamedTuple
 
 from pydantic import Field
 from temporalio.api.history.v1 import WorkflowExecutionStartedEventAttributes
@@ -19,6 +20,7 @@ from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, read
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.ids import OPTIONS, SAGA_RUN, execution_of, first_later_segment
 from countermand.saga.model.reports import LASTING, ReplacedCall, Residual, RollbackCause, SagaState
+from countermand.saga.model.tool_options import MoneyMove
 from countermand.saga.model.types import (
     FrozenModel,
     JsonObject,
@@ -109,6 +111,21 @@ async def inherited_options(
 # The stored record of a closed saga, for use after Temporal has deleted its history.
 
 
+class FailedCall(NamedTuple):
+    """A call that has failed, whether or not its saga has then."""
+
+    tool: str
+    step_no: int
+    message: str
+
+
+class MoneyDeclaration(NamedTuple):
+    """What a tool does with money, and the field of its result that has the amount."""
+
+    move: MoneyMove
+    field: str
+
+
 class ClosedSaga(FrozenModel):
     """A saga's state when one of its workflows closed, with all that its undos need. Read-only steps are omitted."""
 
@@ -118,7 +135,7 @@ class ClosedSaga(FrozenModel):
     failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
     residuals: tuple[Residual, ...] = ()
     replacements: tuple[ReplacedCall, ...] = Field(default=(), exclude_if=not_)
-    steps: tuple[RecordedStep, ...] = Field(description="Empty only if some are ``repeated``.")
+    steps: tuple[RecordedStep, ...] = Field(description="Empty only if some are ``repeated``, or it ``is_empty``.")
     started: datetime
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
     task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
@@ -130,6 +147,17 @@ class ClosedSaga(FrozenModel):
     build: str = Field(default="", exclude_if=not_, description="That of its worker; set when it is written.")
     four_eyes: bool = Field(default=False, exclude_if=not_, description="That of its policy.")
     is_resumed: bool = Field(default=False, exclude_if=not_, description="Written by the run that has resumed it.")
+    said: str = Field(default="", exclude_if=not_, description="The words of its request, if it is a served graph's.")
+    failed_calls: tuple[FailedCall, ...] = Field(default=(), exclude_if=not_)
+    money_tools: dict[str, MoneyDeclaration | None] = Field(
+        default={}, exclude_if=not_, description="By its steps' tools; set when it is written."
+    )
+    origin: StepContext | None = Field(default=None, exclude_if=not_, description="In place of a first step.")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has left nothing, and has a record only so that a search finds its request."""
+        return self.origin is not None
 
     @property
     def principal(self) -> Principal:
@@ -139,7 +167,7 @@ class ClosedSaga(FrozenModel):
     @property
     def first_call(self) -> StepContext:
         """The context of its first step, which names its execution and its users."""
-        return (self.steps or self.repeated)[0].call
+        return self.origin or (self.steps or self.repeated)[0].call
 
     @property
     def only_repeats(self) -> bool:
@@ -176,7 +204,7 @@ class ClosedSagaStore(Interceptor, ABC):
 
     @abstractmethod
     async def index_words(self, client: Client) -> object:
-        """Add the words of all new records to the search index, and return its key. A cancellation loses little."""
+        """Index the words and the facts of all new records, and return its key. A cancellation loses little."""
 
 
 def closed_sagas_of(client: Client) -> ClosedSagaStore | None:

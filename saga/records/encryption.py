@@ -3,7 +3,8 @@
 A record holds the same arguments and results as the saga's history, so it gets the same protection: Countermand's
 envelope, and the user's own payload codec if the client has one.
 
-A record has two encrypted parts: its list item, which lists show, and its body, which has all that the undos need.
+A record has three encrypted parts: its list item and its facts, which lists show, and its body, which has all that the
+undos need.
 """
 
 from collections.abc import Mapping
@@ -17,6 +18,10 @@ from temporalio.converter import PayloadCodec
 
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
+
+BODY = "record of a saga"
+LIST_ITEM = "summary of a saga"
+FACTS = "facts of a saga"
 
 _MAX_BYTES = 2**29
 """A record has all arguments and results of a saga. Both databases hold values of up to 1 GB."""
@@ -38,7 +43,7 @@ def envelope_of(client: Client) -> EnvelopeCodec:
 
 
 def location_of(kind: str, tenant: str, user: str | None, saga_id: str, execution: str) -> StorageLocation:
-    """Return the location to which the envelope of a record's list item or body is bound.
+    """Return the location to which the envelope of a record's part is bound.
 
     The location includes the tenant and the user. So if their columns are changed, the record no longer opens.
     """

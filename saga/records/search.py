@@ -10,9 +10,11 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from typing import Literal
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.changed_values import short_digest
@@ -27,6 +29,8 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
+from countermand.saga.records.facts import Ending, SagaFacts, state_of
+from countermand.saga.records.money import MoneyKind
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 """A field's name in the summary that a tool declares, such as ``{city}``."""
@@ -36,6 +40,9 @@ _LONGEST_VALUE = 60
 _VALUES_PER_CALL = 3
 _VALUES_PER_RESULT = 4
 _MAX_TERMS = 1_000
+
+UNKNOWN = "unknown"
+"""In place of a ``MoneyKind``, stands for the sagas whose money ``is_incomplete``."""
 
 
 class SearchableContents(FrozenModel):
@@ -59,6 +66,12 @@ class SagaListItem(SearchableContents):
     started: datetime
     is_superseded: bool = False
     is_resumed: bool = False
+    facts: SagaFacts | None = Field(default=None, exclude=True, description="None until an old record is indexed.")
+
+    @property
+    def ending(self) -> Ending:
+        """How it has ended so far. The state of a running workflow is newer than the facts."""
+        return self.facts.ending if self.facts and state_of(self.facts.ending) is self.state else self.state
 
     @property
     def name(self) -> str:
@@ -98,14 +111,33 @@ class SagaFilters(FrozenModel):
 class SagaQuery(SagaFilters):
     """Which sagas to list, the newest first. A page continues after the item with ``after`` and ``after_id``.
 
-    A saga matches ``text`` if it has all its words.
+    A saga matches ``text`` if it has all its words. ``ending``, ``money`` and ``failure`` each select the sagas that a
+    figure of the overview has counted.
     """
 
     text: str = Field(default="", max_length=256)
     state: SagaState | None = None
+    ending: Ending | None = None
+    money: MoneyKind | Literal["unknown"] | None = None
+    failure: str | None = Field(default=None, pattern=r"^[0-9a-f]{12}$")
+    batches: tuple[str, ...] = Field(default=(), description="If there are any, a saga must be a line of one.")
     after: AwareDatetime | None = None
     after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
     limit: int = Field(default=25, ge=1, le=100)
+
+    @property
+    def batch_terms(self) -> set[str]:
+        """The search terms of ``batches``."""
+        return {term("batch", batch) for batch in self.batches}
+
+    def selects(self, saga: SagaListItem) -> bool:
+        """Whether a saga has the search terms, the ending, the money and the failure."""
+        if not saga.terms.issuperset(self.terms) or (self.batches and saga.terms.isdisjoint(self.batch_terms)):
+            return False
+        facts = saga.facts or SagaFacts(ending=saga.state)
+        kinds = {None, *facts.money.amounts, *([UNKNOWN] if facts.money.is_incomplete else [])}
+        failures = {None, *(failure.id for failure in facts.failures)}
+        return self.ending in {None, saga.ending} and self.money in kinds and self.failure in failures
 
     def covers(self, started: datetime, saga_id: str) -> bool:
         """Whether a saga started within the dates, and belongs to this page or a later one."""
@@ -125,6 +157,9 @@ def term(kind: str, value: str) -> str:
 HAS_EFFECT_TERMS = term("index", "effects")
 """The term of each saga whose ``effect_terms`` are in the index. Records from 0.6 lack them."""
 
+IS_EMPTY = term("index", "empty")
+"""The term of each record that ``is_empty``."""
+
 
 def lock_terms(names: Iterable[str]) -> set[str]:
     """Return the search terms of some locks."""
@@ -142,6 +177,11 @@ def effect_terms(step: RecordedStep, task_queue: str) -> set[str]:
         call = short_digest([task_queue.removesuffix(BATCH_QUEUE), caller, step.tool, step.args, step.result])
         terms.add(term("call", call))
     return terms
+
+
+def effect_terms_of(saga: ClosedSaga) -> set[str]:
+    """Return the ``effect_terms`` of all steps of a saga."""
+    return {HAS_EFFECT_TERMS}.union(*(effect_terms(step, saga.task_queue) for step in (*saga.steps, *saga.repeated)))
 
 
 def contents_of(
@@ -190,7 +230,7 @@ def _search_terms(
     session = steps[0].call.session if steps else None
     if session:
         searchable.append(("thread", session))
-    elif "/" in saga_id:
+    elif "/" in saga_id and not (labels.get("thread") and not steps):
         # Such an id begins with the name of a conversation or of a batch, and this saga has no conversation.
         searchable.append(("batch", saga_id.partition("/")[0]))
     searchable += labels.items()

@@ -4,7 +4,7 @@ A saga can close more than once. Say that it commits on Monday, and is revoked o
 
 - two versions, each with the encrypted state in which a workflow left the saga, and each signed by an audit receipt;
 - one record, with the latest state in plain text, by which lists are filtered and sorted;
-- its search terms, its ``once_per`` claims, and a share in the count for its hour and state.
+- its search terms, its ``once_per`` claims, and its facts (``fact_rows.py``).
 
 The receipt that signs a version's digest is a numbered leaf of the audit log.
 
@@ -13,7 +13,6 @@ that a list reads little more than the rows that it returns.
 """
 
 import secrets
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -22,49 +21,40 @@ from sqlalchemy.orm import InstrumentedAttribute, aliased
 
 from countermand.saga.audit.chain import SagaRecordDigest
 from countermand.saga.audit.database import (
-    HOUR,
     LockRow,
     OncePerClaimRow,
     RecordRow,
     RecordVersionRow,
-    SagaCountRow,
     SearchTermRow,
     WordRow,
 )
 from countermand.saga.audit.receipt_checks import RecordIndexRows, StoredSagaRecord
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.model.access import Scope, TenantScope, stored_tenant
+from countermand.saga.model.access import Scope, stored_tenant
 from countermand.saga.model.ids import SagaName
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.model.user_accounts import stored_name
+from countermand.saga.records import fact_rows
 from countermand.saga.records.claims import OncePerClaim, restore_claim
 from countermand.saga.records.jobs import mark_outdated
-from countermand.saga.records.search import SagaFilters, SagaQuery
+from countermand.saga.records.search import IS_EMPTY, SagaFilters, SagaQuery
 from countermand.saga.records.timestamps import microseconds
 
-_COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
+_COLUMNS = (RecordRow.id, RecordRow.decided, RecordRow.tenant, RecordRow.started)
+
+HAS_STEPS = ~exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term == IS_EMPTY).correlate(RecordRow)
+"""Whether a record is more than an entry in the lists."""
 
 _LATER = aliased(RecordRow)
 IS_SUPERSEDED = exists().where(_LATER.saga == RecordRow.saga, _LATER.started > RecordRow.started)
 """Whether a later saga has a record under the same id."""
 
 # These are built once: each append runs them, and building a statement takes as long as running it.
-_FIND_RECORDS = select(RecordRow.saga, RecordRow.execution, RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(
+_FIND_RECORDS = select(RecordRow.saga, RecordRow.execution, *_COLUMNS).where(
     RecordRow.saga.in_(bindparam("sagas", expanding=True))
 )
-_ADD_RECORDS = insert(RecordRow).returning(RecordRow.saga, RecordRow.id, RecordRow.decided, *_COUNTED_BY)
-# In an UPDATE, SQLAlchemy reserves the columns' own names for the parameters of SET.
-_ADD_TO_COUNT = (
-    update(SagaCountRow)
-    .filter_by(
-        tenant=bindparam("of_tenant"),
-        hour=bindparam("of_hour"),
-        state=bindparam("of_state"),
-        failed_tool=bindparam("of_failed_tool"),
-    )
-    .values(sagas=SagaCountRow.sagas + bindparam("change"))
-)
+_ADD_RECORDS = insert(RecordRow).returning(RecordRow.saga, *_COLUMNS)
 
 
 class _RecordColumns(NamedTuple):
@@ -74,31 +64,17 @@ class _RecordColumns(NamedTuple):
     decided: int
     tenant: str
     started: int
-    state: str
-    failed_tool: str
-
-    @property
-    def counted_as(self) -> _CountKey:
-        return _CountKey(self.tenant, self.started // HOUR, self.state, self.failed_tool)
-
-
-class _CountKey(NamedTuple):
-    """The primary key of a ``SagaCountRow``."""
-
-    tenant: str
-    hour: int
-    state: str
-    failed_tool: str
 
 
 class SagaRecordWrite(NamedTuple):
-    """A closed saga, ready to be written: its search terms, its encrypted list item and body, and its claims."""
+    """A closed saga, ready to be written: its search terms, its encrypted list item and body, claims and facts."""
 
     saga: ClosedSaga
     terms: frozenset[str]
     line: bytes
     body: bytes
     claims: tuple[OncePerClaim, ...]
+    facts: fact_rows.SealedFacts | None = None
 
     @classmethod
     def write_all(cls, records: Mapping[int, SagaRecordWrite], connection: Connection) -> dict[int, SagaRecordDigest]:
@@ -108,7 +84,6 @@ class SagaRecordWrite(NamedTuple):
         """
         found = _find_records([version.saga for version in records.values()], connection)
         added = _add_records([version.saga for version in records.values() if version.saga.id not in found], connection)
-        counts = Counter(record.counted_as for record in added.values())
 
         stored: list[tuple[StoredSagaRecord, _RecordColumns]] = []
         term_rows: list[Mapping[str, object]] = []
@@ -119,8 +94,7 @@ class SagaRecordWrite(NamedTuple):
                 new_terms = new_terms.difference(
                     connection.scalars(select(SearchTermRow.term).filter_by(record=record.id))
                 )
-                counts[record.counted_as] -= 1
-                counts[_update_record(record, version.saga, connection).counted_as] += 1
+                _update_record(record, version.saga, connection)
             columns = {"record": record.id, "tenant": record.tenant, "started": record.started}
             term_rows += [{**columns, "term": term} for term in new_terms]
             stored.append((_stored_version(version, record, leaf), record))
@@ -130,7 +104,8 @@ class SagaRecordWrite(NamedTuple):
         connection.execute(insert(RecordVersionRow), [_row_of(version, record) for version, record in stored])
         if term_rows:
             connection.execute(insert(SearchTermRow), term_rows)
-        _change_counts(counts, connection)
+        if facts := {leaf: version.facts for leaf, version in records.items() if version.facts}:
+            fact_rows.put(facts, connection)
         mark_outdated([*found, *added], connection)
         return {version.leaf: version.digest for version, _ in stored}
 
@@ -157,7 +132,7 @@ def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[st
             "tenant": saga.principal.stored.tenant,
             "account": saga.principal.stored.user,
             "state": saga.state,
-            "failed_tool": saga.failed_tool or "",
+            "failed_tool": "",
             "started": microseconds(saga.started),
             "decided": microseconds(saga.decided),
         }
@@ -166,18 +141,12 @@ def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[st
     return {row.saga: _RecordColumns(*row[1:]) for row in connection.execute(_ADD_RECORDS, rows)}
 
 
-def _update_record(record: _RecordColumns, saga: ClosedSaga, connection: Connection) -> _RecordColumns:
-    """Give a record the state in which its saga has closed again, and return it."""
+def _update_record(record: _RecordColumns, saga: ClosedSaga, connection: Connection) -> None:
+    """Give a record the state in which its saga has closed again."""
     decided = microseconds(saga.decided)
-    if decided < record.decided:
-        # The append of an earlier version was retried, and arrives after that of a later version.
-        return record
-
-    # A later version, as by a later segment, may not name the tool that caused the rollback.
-    failed_tool = saga.failed_tool or record.failed_tool
-    statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
-    connection.execute(statement.filter_by(id=record.id))
-    return record._replace(state=saga.state.value, failed_tool=failed_tool, decided=decided)
+    # The append of an earlier version may be retried, and arrive after that of a later version.
+    if decided >= record.decided:
+        connection.execute(update(RecordRow).values(state=saga.state, decided=decided).filter_by(id=record.id))
 
 
 def _stored_version(version: SagaRecordWrite, record: _RecordColumns, leaf: int) -> StoredSagaRecord:
@@ -217,38 +186,19 @@ def _row_of(stored: StoredSagaRecord, record: _RecordColumns) -> dict[str, objec
 
 
 def remove(records: Collection[int], connection: Connection) -> None:
-    """Delete records with their versions, terms, words and claims, and subtract them from the counts."""
+    """Delete records with their versions, terms, words, claims and facts."""
     is_removed = RecordRow.id.in_(records)
-
-    counted_rows = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(is_removed)
-    removed = Counter(_RecordColumns(*row).counted_as for row in connection.execute(counted_rows))
-    _change_counts({key: -sagas for key, sagas in removed.items()}, connection)
 
     # A claim is written before its saga has a record, so it refers to the saga and not to the record's id.
     executions = select(RecordRow.saga, RecordRow.execution).where(is_removed)
     for saga, execution in connection.execute(executions).all():
         connection.execute(delete(OncePerClaimRow).filter_by(saga=saga, execution=execution))
 
+    fact_rows.remove(records, connection)
     connection.execute(delete(SearchTermRow).where(SearchTermRow.record.in_(records)))
     connection.execute(delete(WordRow).where(WordRow.record.in_(records)))
     connection.execute(delete(RecordVersionRow).where(RecordVersionRow.record.in_(records)))
     connection.execute(delete(RecordRow).where(is_removed))
-
-
-def _change_counts(changes: Mapping[_CountKey, int], connection: Connection) -> None:
-    """Add to the numbers of records by tenant, hour, state and failed tool."""
-    for key, change in changes.items():
-        if not change:
-            continue
-        group = key._asdict()
-        parameters = {f"of_{column}": value for column, value in group.items()}
-        updated = connection.execute(_ADD_TO_COUNT, {**parameters, "change": change})
-
-        if updated.rowcount == 0:
-            connection.execute(insert(SagaCountRow).values(**group, sagas=change))
-        elif change < 0:
-            # This deletes the group's row only if its last record is gone.
-            connection.execute(delete(SagaCountRow).filter_by(**group, sagas=0))
 
 
 def owned_by(scope: Scope | None) -> list[ColumnElement[bool]]:
@@ -266,12 +216,15 @@ def matching(scope: Scope | None, search: SagaQuery, words: Sequence[int], witho
     """
     query = select(RecordRow.id).where((RecordRow.saga + ":" + RecordRow.execution).not_in([*map(str, without)]))
     # Most sagas commit, so any other state narrows the search a lot.
-    is_rare_state = search.state not in {None, SagaState.COMMITTED}
+    is_rare_state = not {search.state, search.ending} <= {None, SagaState.COMMITTED}
     query, started = _filtered(query, scope, search, is_rare_state=is_rare_state or bool(words))
     if words:
         query = query.join(WordRow, WordRow.record == RecordRow.id).where(WordRow.word == words[0])
         query = query.where(*has_words(words[1:]))
         started = WordRow.started
+    query = query.where(*fact_rows.matching(search))
+    if search.batches:
+        query = query.where(has_any(search.batch_terms))
     if search.state:
         query = query.where(RecordRow.state == search.state)
     if search.after:
@@ -296,6 +249,7 @@ def by_end(
     ended, saga_id = before
     query = select(RecordRow.saga, RecordRow.execution, RecordRow.decided).where(
         RecordRow.state.in_(states),
+        HAS_STEPS,
         RecordRow.decided.between(since, ended),
         # Ids order the sagas that ended at the same time.
         or_(RecordRow.decided < ended, RecordRow.saga < saga_id),
@@ -307,14 +261,18 @@ def by_end(
 def of_users(scope: Scope, filters: SagaFilters, *, since: int) -> Select[int]:
     """Build the query for the sagas that match some filters, act for a user, and were not undone."""
     is_not_undone = RecordRow.state.not_in([SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED])
-    query = select(RecordRow.id).where(RecordRow.account.is_not(None), is_not_undone, RecordRow.decided >= since)
-    query, _ = _filtered(query, scope, filters, is_rare_state=False)
-    return query
+    query = select(RecordRow.id).where(RecordRow.account.is_not(None), is_not_undone, HAS_STEPS)
+    return selected(query.where(RecordRow.decided >= since), scope, filters)
+
+
+def selected[*ColumnsT](query: Select[*ColumnsT], scope: Scope | None, filters: SagaFilters) -> Select[*ColumnsT]:
+    """Limit a query on the records to those that match some filters."""
+    return _filtered(query, scope, filters, is_rare_state=False)[0]
 
 
 def lasting_with_any(terms: Collection[str], *, since: int) -> Select[str]:
     """Build the query for the committed and kept sagas of all tenants; if there are terms, for those with any."""
-    query = select(RecordRow.saga).where(RecordRow.state.in_(LASTING), RecordRow.decided >= since)
+    query = select(RecordRow.saga).where(RecordRow.state.in_(LASTING), HAS_STEPS, RecordRow.decided >= since)
     if not terms:
         return query
     return query.where(exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term.in_(terms)))
@@ -423,15 +381,3 @@ def _filtered[*ColumnsT](
     if filters.until:
         query = query.where(started < microseconds(filters.until))
     return query, started
-
-
-def counted(scope: Scope) -> Select[int, str, str, int]:
-    """Build the query for the number of records by start hour, state and failed tool."""
-    if isinstance(scope, TenantScope):
-        precomputed = select(SagaCountRow.hour, SagaCountRow.state, SagaCountRow.failed_tool, SagaCountRow.sagas)
-        return precomputed.filter_by(tenant=stored_tenant(scope))
-
-    # Counts are precomputed only for whole tenants.
-    hour = (RecordRow.started // HOUR).label("hour")
-    query = select(hour, RecordRow.state, RecordRow.failed_tool, func.count()).where(*owned_by(scope))
-    return query.group_by("hour", RecordRow.state, RecordRow.failed_tool)

@@ -1,9 +1,8 @@
-"""Writes, reads, searches and deletes the records of closed sagas.
+"""Reads, searches and deletes the records of closed sagas.
 
 Temporal deletes a history some days after its workflow has closed, but an operator may need to revoke the saga months
-later. So a saga that closes is copied to SQL, with all that its undos need. ``AuditWriter`` writes that record, in the
-transaction that appends the saga's audit entries, and ``SagaRecordStore`` reads it. ``statements.py`` describes the
-rows.
+later. So a saga that closes is copied to SQL, with all that its undos need. ``sealing.py`` writes that record, and
+``SagaRecordStore`` reads it. ``statements.py`` describes the rows.
 
 Undos act on what a record says. So ``SagaRecordStore.find`` first checks the record against its signed audit receipts.
 
@@ -16,84 +15,52 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import batched
-from typing import NamedTuple, TypeVarTuple, override
+from typing import NamedTuple, override
 
 from cachetools import LRUCache
-from sqlalchemy import Connection, Engine, Row, Select, func, select
-from temporalio import activity
+from sqlalchemy import Connection, Engine, Row, Select, select
 from temporalio.client import Client
-from temporalio.exceptions import ApplicationError
-from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 
 from countermand.saga.audit.chain import AuditReceipt
 from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, SearchTermRow
-from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries, digest
+from countermand.saga.audit.entries import digest
 from countermand.saga.audit.keys import Keyring
-from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
 from countermand.saga.audit.watermarks import NO_WATERMARKS, WatermarkStore
-from countermand.saga.history.payloads import load_payloads
 from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of
-from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.access import Ownership, Scope
-from countermand.saga.model.default_timeouts import APPEND
-from countermand.saga.model.earlier_releases import queue_of_record
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import BATCH_QUEUE, SagaName, StepId
 from countermand.saga.model.lock_names import ACTION
-from countermand.saga.model.masked_logs import masking_logger
-from countermand.saga.model.reports import LASTING, SagaState
-from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal
-from countermand.saga.records import claims, jobs, statements, words
-from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
+from countermand.saga.records import claims, fact_rows, indexing, jobs, statements, words
+from countermand.saga.records.database import RecordDatabase
+from countermand.saga.records.encryption import BODY, LIST_ITEM, envelope_of, location_of, unseal
 from countermand.saga.records.erased import erased_sagas
+from countermand.saga.records.facts import merged
 from countermand.saga.records.search import (
     HAS_EFFECT_TERMS,
     SagaFilters,
     SagaListItem,
     SagaQuery,
-    contents_of,
-    effect_terms,
-    origin_labels,
+    effect_terms_of,
     term,
 )
-from countermand.saga.records.statements import SagaRecordWrite, owned_by
+from countermand.saga.records.statements import owned_by
 from countermand.saga.records.timestamps import EPOCH, microseconds
 from countermand.saga.storage.database import reading, truncate_journal, writing
-
-ColumnsT = TypeVarTuple("ColumnsT")
-
-_log = masking_logger(__name__)
-
-_BODY = "record of a saga"
-_LIST_ITEM = "summary of a saga"
 
 _READ_AT_ONCE = 10_000
 _TERMS_PER_QUERY = 2_000
 _CACHED_RECORDS = 100_000
-
-_INDEXED_AT_ONCE = 200
-"""Versions of records whose words are added per transaction, which blocks appends too."""
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
 
 _EXPIRED_PER_SWEEP = 25 * _DELETED_AT_ONCE
 _JOBS_PER_SWEEP = 20
-
-_OF_THE_RUN = ("options", "request", "answer", "repeated", "thread", "build", "four_eyes")
-"""The fields that describe a saga's run. Resuming the run replaces them, but a revocation does not."""
-
-
-class SagaCount(NamedTuple):
-    """The number of sagas with the same start hour, state and failed tool."""
-
-    hour: datetime
-    state: SagaState
-    failed_tool: str
-    sagas: int
 
 
 class EndedSaga(NamedTuple):
@@ -122,7 +89,7 @@ class SagaRecordStore(ClosedSagaStore):
         watermarks: WatermarkStore = NO_WATERMARKS,
     ) -> None:
         self._keys = keys
-        self._database = database
+        self.database = RecordDatabase(database)
         self._retention = retention
         self._watermarks = watermarks
         self._unindexed_terms = LRUCache[tuple[str, str], set[str]](_CACHED_RECORDS)
@@ -131,16 +98,21 @@ class SagaRecordStore(ClosedSagaStore):
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
-        stored = await self._read(partial(self._verified_versions, saga_id, execution), default=())
+        saga = await self.find_even_if_empty(client, saga_id, execution)
+        return None if saga is None or saga.is_empty else saga
+
+    async def find_even_if_empty(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+        """Like ``find``, for a page. A record that ``is_empty`` has nothing that any other reader needs."""
+        stored = await self.database.read(partial(self._verified_versions, saga_id, execution), default=())
         versions: list[ClosedSaga] = []
         for version in stored:
-            location = location_of(_BODY, version.tenant, version.account, version.saga, version.execution)
+            location = location_of(BODY, version.tenant, version.account, version.saga, version.execution)
             versions.append(await unseal(client, version.body, location, ClosedSaga))
-        return _merge(versions) if versions else None
+        return merged(versions) if versions else None
 
     @override
     async def ids_with_execution(self, execution: str) -> set[str]:
-        rows = await self._rows(select(RecordRow.saga).filter_by(execution=execution))
+        rows = await self.database.rows(select(RecordRow.saga).filter_by(execution=execution))
         return {row.saga for row in rows}
 
     @override
@@ -149,19 +121,19 @@ class SagaRecordStore(ClosedSagaStore):
             saga_ids = connection.scalars(select(ReceiptRow.saga).execution_options(yield_per=_READ_AT_ONCE))
             return {saga_id for saga_id in saga_ids if saga_digest(saga_id) in digests}
 
-        return await self._read(read, default=set[str]())
+        return await self.database.read(read, default=set[str]())
 
     @override
     async def revocable_ids(self, task_queues: Collection[str]) -> set[str]:
         terms = {term("queue", queue.removesuffix(BATCH_QUEUE)) for queue in task_queues}
-        rows = await self._rows(statements.lasting_with_any(terms, since=self._expiry_cutoff()))
+        rows = await self.database.rows(statements.lasting_with_any(terms, since=self._expiry_cutoff()))
         return {row.saga for row in rows}
 
     @override
     async def why_gone(self, saga_id: str) -> str | None:
         # Audit receipts are never deleted, so they still show a saga whose record is gone.
         last_receipt = select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1)
-        rows = await self._rows(last_receipt)
+        rows = await self.database.rows(last_receipt)
         if not rows:
             return None
 
@@ -179,18 +151,20 @@ class SagaRecordStore(ClosedSagaStore):
     @override
     async def delete_expired(self) -> None:
         # Jobs go first, since only a record may show that an item has ended.
-        await self._write(partial(jobs.remove_jobs, jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP)))
+        await self.database.write(
+            partial(jobs.remove_jobs, jobs.expired_jobs(self._expiry_cutoff()).limit(_JOBS_PER_SWEEP))
+        )
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
-        await self._write(partial(claims.remove_erased_claims, self._expiry_cutoff()))
+        await self.database.write(partial(claims.remove_erased_claims, self._expiry_cutoff()))
 
     async def erased_sagas(self, prefix: str) -> list[str]:
         """Return the erased sagas with this prefix whose requests must not run again. It scans the audit log."""
-        return await self._read(partial(erased_sagas, prefix, self._expiry_cutoff()), default=[])
+        return await self.database.read(partial(erased_sagas, prefix, self._expiry_cutoff()), default=[])
 
     async def check_current(self) -> None:
         """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""
-        await self._read(self._watermarks.check, default=None)
+        await self.database.read(self._watermarks.check, default=None)
 
     async def claimant(self, client: Client, action: str) -> StepId | None:
         """Return the step that last claimed a business action of ``once_per``, if any has."""
@@ -211,7 +185,7 @@ class SagaRecordStore(ClosedSagaStore):
         """Keep a recorded saga's action done, by a claim that shows neither the saga nor the action."""
         name = (await self.word_key(client)).pseudonym(action)
         anonymous = claims.sealed_claim(name, claims.ERASED, microseconds(datetime.now(UTC)), envelope_of(client))
-        await self._write(partial(claims.erase_claim, action, saga_id, anonymous))
+        await self.database.write(partial(claims.erase_claim, action, saga_id, anonymous))
 
     async def original_of(self, client: Client, repeat: ClosedSaga) -> ClosedSaga | None:
         """Return the saga that last did what another has repeated; None if there are several, or it has no record."""
@@ -243,12 +217,13 @@ class SagaRecordStore(ClosedSagaStore):
     ) -> list[SagaListItem]:
         """Return a page of the sagas of a user, a tenant or all tenants. Those in ``without`` are skipped."""
         digests = await self._digests_of(client, search.text)
+        await indexing.index_newest_facts(client, self.database)
         return await self._list_items(client, statements.matching(scope, search, digests, without))
 
     async def with_text(self, client: Client, text: str, saga_ids: Collection[str]) -> set[SagaName]:
         """Return those of some sagas that have all words of a text."""
         query = select(RecordRow.saga, RecordRow.execution).where(RecordRow.saga.in_(saga_ids))
-        rows = await self._rows(query.where(*statements.has_words(await self._digests_of(client, text))))
+        rows = await self.database.rows(query.where(*statements.has_words(await self._digests_of(client, text))))
         return {SagaName(*row) for row in rows}
 
     async def _digests_of(self, client: Client, text: str) -> list[int]:
@@ -256,31 +231,26 @@ class SagaRecordStore(ClosedSagaStore):
         if not text:
             return []
         # Without a record, nothing shows whether this process has the right payload key, so it creates no index.
-        has_records = await self._rows(select(RecordRow.id).limit(1))
+        has_records = await self.database.rows(select(RecordRow.id).limit(1))
         key = await self.index_words(client) if has_records else words.WordKey.new()
         # A text of nothing but punctuation is a word that no saga has.
-        return await self._read(partial(words.rarest_first, key.digests(words.words_in(text) or [text])), default=[])
+        return await self.database.read(
+            partial(words.rarest_first, key.digests(words.words_in(text) or [text])), default=[]
+        )
 
     async def word_key(self, client: Client) -> words.WordKey:
-        """Return the key of the index and of pseudonyms. The first caller creates it, which is usually the janitor."""
-        stored = await self._read(words.read_key, default=None)
-        if stored is None:
-            # This raises in a process with a wrong payload key, which would create a key that no other can read.
-            await self._list_items(client, select(func.max(RecordRow.id)))
-            new_key = await seal(client, words.WordKey.new(), words.KEY_LOCATION)
-            await self._write(partial(words.create, new_key))
-            stored = await self._read(words.read_key, default=None) or new_key
-        return await unseal(client, stored, words.KEY_LOCATION, words.WordKey)
+        """Return the key of the index and of pseudonyms."""
+        return await indexing.word_key(client, self.database)
 
     @override
     async def index_words(self, client: Client) -> words.WordKey:
-        key = await self.word_key(client)
-        first_leaf = 0
-        while backlog := await self._read(partial(words.read_backlog, first_leaf, _INDEXED_AT_ONCE), default=()):
-            by_leaf = {version.leaf: await _index_entries(client, key, version) for version in backlog}
-            await self._write(partial(words.add, by_leaf))
-            first_leaf = max(by_leaf) + 1
-        return key
+        return await indexing.index_all(client, self.database)
+
+    async def index_facts(self, client: Client) -> None:
+        """Give all records their facts. A reader that can't wait derives only those of the newest."""
+        if await self.database.rows(fact_rows.outdated(fact_rows.IS_UNINDEXED).limit(1)):
+            await self.index_words(client)
+        await indexing.price_all(client, self.database)
 
     async def by_end(
         self,
@@ -298,12 +268,12 @@ class SagaRecordStore(ClosedSagaStore):
         """
         before = (microseconds(ended), saga_id)
         query = statements.by_end(scope, filters, before, states=states, since=self._expiry_cutoff())
-        rows = await self._rows(query.limit(limit))
+        rows = await self.database.rows(query.limit(limit))
         return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
 
     async def has_saga_of_user(self, scope: Scope, filters: SagaFilters) -> bool:
         """Whether any saga that matches these filters acts for a user, and was not undone."""
-        return bool(await self._rows(statements.of_users(scope, filters, since=self._expiry_cutoff()).limit(1)))
+        return bool(await self.database.rows(statements.of_users(scope, filters, since=self._expiry_cutoff()).limit(1)))
 
     async def ended_after(self, client: Client, saga: ClosedSaga, effects: Collection[str]) -> list[Row[str, str]]:
         """Find the sagas that have ended after a saga, were not undone, and have one of these ``effect_terms``.
@@ -311,25 +281,29 @@ class SagaRecordStore(ClosedSagaStore):
         Returns the id and the execution of each.
         """
         later = statements.ended_after(saga)
-        found = [*await self._rows(later.where(statements.has_any(effects)))]
+        found = [*await self.database.rows(later.where(statements.has_any(effects)))]
 
         # The search for records that lack a term reads all later ones, so it runs only if there may be any.
         if effects and await self._last_unindexed_end() >= microseconds(saga.started):
-            unindexed = await self._rows(later.where(statements.lacks(HAS_EFFECT_TERMS)))
+            unindexed = await self.database.rows(later.where(statements.lacks(HAS_EFFECT_TERMS)))
             found += [row for row in unindexed if (await self._read_effect_terms(client, *row)).intersection(effects)]
         return found
 
     async def ended_since_start(self, saga: ClosedSaga, terms: Collection[str]) -> Sequence[Row[str, str]]:
         """Like ``ended_after``, for other search terms, and with the sagas that ended while this one was running."""
-        return await self._rows(statements.ended_since_start(saga).where(statements.has_any(terms)))
+        return await self.database.rows(statements.ended_since_start(saga).where(statements.has_any(terms)))
 
     async def is_locked_by_open_saga(self, client: Client, locks: Collection[str]) -> bool:
         """Whether a saga holds one of these locks, and has no record yet."""
-        return bool(await self._rows(statements.open_holders_of([digest([client.namespace, name]) for name in locks])))
+        return bool(
+            await self.database.rows(statements.open_holders_of([digest([client.namespace, name]) for name in locks]))
+        )
 
     async def _last_unindexed_end(self) -> int:
         """When the last saga ended whose record lacks its ``effect_terms``. Each version is read only once."""
-        for leaf, ended in await self._rows(statements.last_lacking(HAS_EFFECT_TERMS, after_leaf=self._last_leaf)):
+        for leaf, ended in await self.database.rows(
+            statements.last_lacking(HAS_EFFECT_TERMS, after_leaf=self._last_leaf)
+        ):
             self._last_leaf = max(self._last_leaf, leaf or 0)
             self._unindexed_until = max(self._unindexed_until, ended or 0)
         return self._unindexed_until
@@ -337,7 +311,7 @@ class SagaRecordStore(ClosedSagaStore):
     async def _read_effect_terms(self, client: Client, saga_id: str, execution: str) -> set[str]:
         """Read a record's ``effect_terms`` from its body. They are cached, since a job asks for each of its steps."""
         if (saga_id, execution) not in self._unindexed_terms and (saga := await self.find(client, saga_id, execution)):
-            self._unindexed_terms[saga_id, execution] = _effect_terms_of(saga)
+            self._unindexed_terms[saga_id, execution] = effect_terms_of(saga)
         return self._unindexed_terms.get((saga_id, execution), set[str]())
 
     async def list_items_of(self, client: Client, scope: Scope | None, saga_ids: Collection[str]) -> list[SagaListItem]:
@@ -347,21 +321,24 @@ class SagaRecordStore(ClosedSagaStore):
 
         # Filter by owner in Python: in SQL, the database would use the owner index instead of the id index.
         query = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
-        rows = await self._rows(query)
+        rows = await self.database.rows(query)
         owned = [
             record
             for record, tenant, user in rows
             if scope is None or Ownership.of(Principal.from_stored(user, tenant)).may_read(scope)
         ]
+        await indexing.index_newest_facts(client, self.database)
         return await self._list_items(client, owned)
 
     async def ids_in_batch(self, batch_id: str) -> set[str]:
         """Return the ids of a batch's recorded sagas."""
         # "0" is the character that follows "/". Unlike LIKE, a range uses the index.
         is_in_batch = (RecordRow.saga > f"{batch_id}/") & (RecordRow.saga < f"{batch_id}0")
-        query = select(RecordRow.saga).where(is_in_batch, RecordRow.decided >= self._expiry_cutoff())
+        query = select(RecordRow.saga).where(
+            is_in_batch, statements.HAS_STEPS, RecordRow.decided >= self._expiry_cutoff()
+        )
         await self.check_current()
-        return {row.saga for row in await self._rows(query)}
+        return {row.saga for row in await self.database.rows(query)}
 
     async def with_effects_for(self, requests: Sequence[str], tenant: str) -> dict[str, str]:
         """Find the sagas that have run with one of these request digests, and may have left effects.
@@ -372,7 +349,7 @@ class SagaRecordStore(ClosedSagaStore):
         found: dict[str, str] = {}
         for first in range(0, len(requests), _TERMS_PER_QUERY):
             by_term = {term("request", request): request for request in requests[first : first + _TERMS_PER_QUERY]}
-            rows = await self._rows(statements.not_compensated(by_term, tenant, since=self._expiry_cutoff()))
+            rows = await self.database.rows(statements.not_compensated(by_term, tenant, since=self._expiry_cutoff()))
             found |= {saga_id: by_term[matched] for saga_id, matched in rows}
         return found
 
@@ -381,31 +358,24 @@ class SagaRecordStore(ClosedSagaStore):
         found: set[str] = set()
         for part in batched(keys, _TERMS_PER_QUERY, strict=False):
             by_term = {term("inner key", key): key for key in part}
-            rows = await self._rows(select(SearchTermRow.term).where(SearchTermRow.term.in_(by_term)))
+            rows = await self.database.rows(select(SearchTermRow.term).where(SearchTermRow.term.in_(by_term)))
             found |= {by_term[row.term] for row in rows}
         return found
 
-    async def counts(self, scope: Scope) -> list[SagaCount]:
-        """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
-        rows = await self._rows(statements.counted(scope))
-        return [
-            SagaCount(EPOCH + timedelta(hours=hour), SagaState(state), tool, sagas) for hour, state, tool, sagas in rows
-        ]
-
     async def ids_of(self, owner: Principal) -> set[str]:
         """Return the ids of a user's recorded sagas."""
-        rows = await self._rows(select(RecordRow.saga).where(*owned_by(owner)))
+        rows = await self.database.rows(select(RecordRow.saga).where(*owned_by(owner)))
         return {row.saga for row in rows}
 
     async def erase(self, owner: Principal) -> None:
         """Delete the records of a user."""
         await self._delete(select(RecordRow.id).where(*owned_by(owner)))
-        if engine := await asyncio.to_thread(self._database):
+        if engine := await asyncio.to_thread(self.database.engine):
             # SQLite's write-ahead log would still hold the deleted rows.
             await asyncio.to_thread(truncate_journal, engine)
 
     def _database_of_claims(self) -> Engine:
-        if (engine := self._database()) is None:
+        if (engine := self.database.engine()) is None:
             raise AuditError("there is no database for the claims of once_per")
         return engine
 
@@ -436,9 +406,8 @@ class SagaRecordStore(ClosedSagaStore):
 
         A saga that closed several times has the text of its run's end, and the state and cause of its last version.
         """
-        location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
-        rows = await self._rows(
-            select(RecordRow.id, RecordRow.started, statements.IS_SUPERSEDED, RecordVersionRow.line, *location_columns)
+        rows = await self.database.rows(
+            select(RecordRow.id, RecordRow.started, statements.IS_SUPERSEDED, RecordVersionRow.line, *indexing.LOCATION)
             .join(RecordVersionRow, RecordVersionRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
             .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), RecordVersionRow.decided, RecordVersionRow.leaf)
@@ -446,79 +415,23 @@ class SagaRecordStore(ClosedSagaStore):
 
         items: dict[int, SagaListItem] = {}
         for record, started, is_superseded, sealed, tenant, account, saga, execution in rows:
-            item = await unseal(client, sealed, location_of(_LIST_ITEM, tenant, account, saga, execution), SagaListItem)
+            item = await unseal(client, sealed, location_of(LIST_ITEM, tenant, account, saga, execution), SagaListItem)
             of_run = item if item.is_resumed else items.get(record, item)
             latest = {"state": item.state, "cause": item.cause, "started": EPOCH + timedelta(microseconds=started)}
             of_row = {"tenant": tenant, "execution": execution, "is_superseded": is_superseded}
             items[record] = of_run.model_copy(update=latest | of_row)
-        return list(items.values())
-
-    async def _read[T](self, query: Callable[[Connection], T], *, default: T) -> T:
-        """Run a function on one snapshot, in a thread. Returns ``default`` if the database does not exist yet."""
-
-        def read() -> T:
-            if (engine := self._database()) is None:
-                return default
-            with reading(engine) as connection:
-                return query(connection)
-
-        return await asyncio.to_thread(read)
-
-    async def _write(self, change: Callable[[Connection], None]) -> None:
-        """Run a function in a transaction, in a thread, unless the database does not exist yet."""
-
-        def write() -> None:
-            if engine := self._database():
-                with writing(engine) as connection:
-                    change(connection)
-
-        await asyncio.to_thread(write)
-
-    async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
-        return await self._read(lambda connection: connection.execute(query).all(), default=())
+        facts = await indexing.read_facts(client, self.database, items) if items else {}
+        return [item.model_copy(update={"facts": facts.get(record)}) for record, item in items.items()]
 
     async def _delete(self, query: Select[int]) -> None:
         """Delete the records whose ids a query selects, in several short transactions."""
-        records = [row.id for row in await self._rows(query)]
+        records = [row.id for row in await self.database.rows(query)]
         for first in range(0, len(records), _DELETED_AT_ONCE):
-            await self._write(partial(statements.remove, records[first : first + _DELETED_AT_ONCE]))
+            await self.database.write(partial(statements.remove, records[first : first + _DELETED_AT_ONCE]))
 
     def _expiry_cutoff(self) -> int:
         """The time before which a saga must have ended for its record to be expired, in microseconds since 1970."""
         return microseconds(datetime.now(UTC) - self._retention)
-
-
-async def _index_entries(client: Client, key: words.WordKey, version: words.UnindexedVersion) -> set[int]:
-    """Return the digests of a version's words; or if it can't be decrypted, its leaf, which marks it as skipped."""
-    leaf, line, body, tenant, user, saga_id, execution = version
-    try:
-        item = await unseal(client, line, location_of(_LIST_ITEM, tenant, user, saga_id, execution), SagaListItem)
-        saga = await unseal(client, body, location_of(_BODY, tenant, user, saga_id, execution), ClosedSaga)
-    except AuditError as error:
-        _log.warning("a search by text can't find saga %s: %s", saga_id, error)
-        return {leaf}
-    names = (saga_id, user, saga.thread, item.summary)
-    return key.digests(words.words_of(names, (*saga.steps, *saga.repeated)))
-
-
-def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:
-    """Combine a saga's versions, given oldest first, into its present state."""
-    # A later workflow may have taken over only some of the steps. So each step comes from the last version that has it.
-    steps: dict[tuple[int, str], RecordedStep] = {}
-    for version in versions:
-        for step in version.steps:
-            steps[step.no, step.tool] = step
-    ordered_steps = tuple(steps[key] for key in sorted(steps))
-
-    run = next((version for version in reversed(versions) if version.is_resumed), versions[0])
-    original = {field: getattr(run, field) for field in _OF_THE_RUN}
-    original["started"] = versions[0].started
-    original["task_queue"] = queue_of_record(versions[0].task_queue, versions[0].first_call)
-    return versions[-1].model_copy(update={**original, "steps": ordered_steps})
-
-
-def _effect_terms_of(saga: ClosedSaga) -> set[str]:
-    return {HAS_EFFECT_TERMS}.union(*(effect_terms(step, saga.task_queue) for step in (*saga.steps, *saga.repeated)))
 
 
 def records_of(client: Client) -> SagaRecordStore:
@@ -527,95 +440,3 @@ def records_of(client: Client) -> SagaRecordStore:
     if isinstance(records, SagaRecordStore):
         return records
     return SagaRecordStore(database=lambda: None, keys=Keyring, retention=timedelta())
-
-
-async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
-    """Build a closed saga's ``SagaRecordWrite``: its search terms, and its list item, body and claims in envelopes."""
-    labels = origin_labels(saga.first_call, thread=saga.thread, task_queue=saga.task_queue)
-    labels |= {"build": saga.build, "request": saga.request}
-    contents = contents_of(saga.id, saga.state, saga.steps or saga.repeated, tools_of(client), labels=labels)
-    if not saga.steps:
-        contents = contents.model_copy(update={"summary": f"Already done: {contents.summary}", "money": ()})
-    item = SagaListItem(
-        **contents.model_dump(),
-        id=saga.id,
-        task_queue=saga.task_queue,
-        user=saga.principal.user,
-        state=saga.state,
-        cause=saga.cause,
-        started=saga.started,
-        is_resumed=saga.is_resumed,
-    )
-    owner = saga.principal.stored
-    location_columns = (owner.tenant, owner.user, saga.id, saga.first_call.execution)
-    of_undos = {term("inner key", key) for step in saga.steps for key in step.inner_keys}
-    return SagaRecordWrite(
-        saga,
-        contents.terms | _effect_terms_of(saga) | of_undos,
-        line=await seal(client, item, location_of(_LIST_ITEM, *location_columns)),
-        body=await seal(client, saga, location_of(_BODY, *location_columns)),
-        claims=claims.claims_of(saga, envelope_of(client)),
-    )
-
-
-# The activity that appends a saga's entries to the audit log, and writes its record in the same transaction.
-
-
-class AuditWriter(Interceptor):
-    """Provides the activity that appends to the audit log, and turns on auditing for the worker's sagas.
-
-    Attributes:
-        build: The build id of this process's workers, if they have one.
-    """
-
-    def __init__(self, log: AuditLog) -> None:
-        self._log = log
-        self.build = ""
-
-    @override
-    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
-        # This intercepts nothing. It is the SDK's way to pass a fact about the worker into the workflow sandbox.
-        input.unsafe_extern_functions[HAS_LOG] = lambda: True
-
-    @activity.defn(name=APPEND)
-    async def append(self, entries: SagaAuditEntries, closed: ClosedSaga | None) -> AuditReceipt:
-        """Append the entries. Repeating the call returns the receipt of the first."""
-        if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
-            # Otherwise anyone who can write to Temporal could pass off a truncated log as a restore, without the key.
-            raise ApplicationError("only 'countermand admin restore' declares a restore", non_retryable=True)
-        return await append_closed(
-            activity.client(), self._log, entries, closed, task_queue=activity.info().task_queue, build=self.build
-        )
-
-
-async def append_closed(
-    client: Client, log: AuditLog, entries: SagaAuditEntries, closed: ClosedSaga | None, *, task_queue: str, build: str
-) -> AuditReceipt:
-    """Append a saga's entries to the audit log, and write its record in the same transaction.
-
-    ``closed`` is None if the saga gets no record. ``task_queue`` and ``build`` say where its workflow ran.
-    """
-    version = None
-    if closed is not None:
-        steps = [await _with_full_payloads(client, step) for step in closed.steps]
-        # Revocations select committed and kept sagas by the build that made their calls. Any other version may come
-        # from a later workflow, on another build.
-        build_of_calls = build if closed.state in LASTING else ""
-        closed = closed.model_copy(update={"steps": tuple(steps), "task_queue": task_queue, "build": build_of_calls})
-        version = await prepare(client, closed)
-    return await asyncio.wrap_future(log.submit(entries.saga_id, entries.entries, version))
-
-
-async def _with_full_payloads(client: Client, step: RecordedStep) -> RecordedStep:
-    """Fetch the arguments and the result that a step has only as a reference to its history (``left_out``).
-
-    The record needs the values themselves, because it outlives that history.
-    """
-    if step.left_out is None:
-        return step
-    try:
-        payloads = await load_payloads(client, step.call, step.tool, step.left_out)
-    except ApplicationError:
-        # The payloads are lost. The log must still get its entries, and an undo of this step will report the loss.
-        return step
-    return step.model_copy(update={**payloads._asdict(), "left_out": None})

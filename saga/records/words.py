@@ -23,7 +23,9 @@ from sqlalchemy import Connection, Row, delete, func, insert, select, update
 
 from countermand.saga.audit.database import RecordRow, RecordVersionRow, WordIndexRow, WordRow
 from countermand.saga.ledger.steps import RecordedStep
-from countermand.saga.model.masking import masked_json
+from countermand.saga.model.exception_formatting import without_detail
+from countermand.saga.model.ids import short_reference
+from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records.search import ids_in
@@ -46,14 +48,20 @@ def words_in(text: str) -> list[str]:
     return _WORD.findall(unicodedata.normalize("NFKC", text).casefold())
 
 
-def words_of(names: Iterable[str | None], steps: Sequence[RecordedStep]) -> set[str]:
-    """Return the first words of a saga: of its ``names``, such as its id and summary, of its ids, and of its calls."""
+def words_of(
+    saga_id: str, names: Iterable[str | None], steps: Sequence[RecordedStep], *, texts: Iterable[str | None]
+) -> set[str]:
+    """Return the first words of a saga: of its id and other ``names``, of its calls, and of its request and errors."""
     calls = [part for step in steps for part in (step.result, step.args)]
     values = [str(value)[:_LONGEST_VALUE] for _, value in leaves_in(masked_json([*calls])) if value is not None]
-    text = " ".join([*filter(None, names), *ids_in([*calls], set()), *values])
+    of_calls = " ".join([saga_id, *filter(None, names), *ids_in([*calls], set()), *values])
+    prose = " ".join(masked(without_detail(text)) for text in texts if text)
+    return {short_reference(saga_id).replace("-", ""), *_first_words(of_calls), *_first_words(prose)}
+
+
+def _first_words(text: str) -> Iterable[str]:
     # An address is also found by its parts.
-    words = dict.fromkeys([*words_in(text), *words_in(text.replace("@", " "))])
-    return set(islice(words, _MAX_WORDS))
+    return islice(dict.fromkeys([*words_in(text), *words_in(text.replace("@", " "))]), _MAX_WORDS)
 
 
 class WordKey(FrozenModel):

@@ -47,7 +47,8 @@ from countermand.saga.model.policy import ReserveLimit
 from countermand.saga.model.reports import LASTING, CauseKind, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.types import CallOutcome, FrozenModel, SagaOptions
 from countermand.saga.records.reservations import LimitReservation
-from countermand.saga.records.store import append_closed, records_of
+from countermand.saga.records.sealing import append_closed
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
 from countermand.saga.recovery.send import start_segment
 from countermand.saga.recovery.stuck import WORKFLOW_TYPES

@@ -214,6 +214,7 @@ class GraphTurn(ApplicationSaga):
         return await uninterrupted(signal_workflow(self._turn.session or "", TURN_DECIDED, turn, run_id=run_id))
 
     def _record_message(self) -> None:
+        self._saga.record_request(self._turn.text)
         if user := self._turn.principal.user:
             self._saga.journal.record_message(self._turn.text, by=user)
 

@@ -10,6 +10,7 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.application.lists import Page, as_listed, find_sagas
+from countermand.cli.commands.overview import INDEXING, overview, scoped
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.parameters import GraphChoice
@@ -62,7 +63,9 @@ from countermand.saga.model.types import (
     SagaOptions,
 )
 from countermand.saga.records.listing import search_sagas
+from countermand.saga.records.money import MoneyKind, by_currency
 from countermand.saga.records.search import SagaListItem, SagaQuery, amount_of, call_in_words, result_in_words
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.completion_delivery import complete as complete_step
 from countermand.saga.recovery.guidance import Offer, decision_in_words, guidance_for, offers_for, outcome_of
 from countermand.saga.recovery.janitor import SweepInput, janitor_health, sweep
@@ -77,8 +80,6 @@ from countermand.settings import Settings
 
 _WATCH_INTERVAL = 10
 """Seconds between two sweeps of ``recover --watch``."""
-
-_INDEXING = "Still searching. The first search after an upgrade has to index all earlier sagas."
 
 
 # ``countermand saga recover``: run the janitor's sweep now, or show its status.
@@ -240,6 +241,7 @@ def _show_omissions(reconciliation: ReconciliationReport) -> None:
 
 
 saga = App(name="saga")
+saga.command(overview)
 saga.command(recover)
 saga.command(reconcile)
 saga.command(revoke)
@@ -247,8 +249,11 @@ saga.command(revoke)
 
 @saga.command(name="list")
 async def list_(
-    *text: Annotated[str, Parameter(help="Words to find: an order's number, a user, an address, a line or a batch.")],
+    *text: Annotated[str, Parameter(help="Words to find: a number, an address, a cause, a line or a batch.")],
     state: Annotated[SagaState | None, Parameter(help="Only sagas in this state.")] = None,
+    ending: Annotated[str | None, Parameter(help="Only those with this ending of 'saga overview'.")] = None,
+    money: Annotated[str | None, Parameter(help="Only those with such money, as 'owed', or 'unknown'.")] = None,
+    failure: Annotated[str | None, Parameter(help="Only those with this failure of 'saga overview'.")] = None,
     filters: FilterOptions = FilterOptions(),  # noqa: B008 - frozen
     limit: Limit = 50,
     json_output: Json = False,
@@ -257,13 +262,8 @@ async def list_(
 
     Example: countermand saga list 57123
     """
-    given = filters.given
-    try:
-        scope = TenantScope.model_validate({"tenant": given.pop("tenant")}) if "tenant" in given else None
-        search = SagaQuery.model_validate({**given, "text": " ".join(text), "state": state})
-    except ValidationError as error:
-        raise CommandError(as_one_line(error), USAGE) from error
-
+    figures = {"ending": ending, "money": money, "failure": failure}
+    scope, search = scoped(filters, SagaQuery, text=" ".join(text), state=state, **figures)
     async with reading_client() as (client, has_workers):
         # The limit of a search is for requests over HTTP.
         found = await _search(client, scope, search.model_copy(update={"limit": limit}))
@@ -282,7 +282,9 @@ async def list_(
 async def _search(client: Client, scope: TenantScope | None, search: SagaQuery) -> Page[SagaListItem]:
     issuer = Settings().oidc_issuer
     accounts = [account_of(issuer, search.text)] if issuer else []
-    return await with_hint(stderr(), _INDEXING, find_sagas(client, scope, search, accounts))
+    if search.ending or search.money or search.failure:
+        await with_hint(stderr(), INDEXING, records_of(client).index_facts(client))
+    return await with_hint(stderr(), INDEXING, find_sagas(client, scope, search, accounts))
 
 
 def _as_table(sagas: list[SagaListItem]) -> Table:
@@ -292,13 +294,26 @@ def _as_table(sagas: list[SagaListItem]) -> Table:
         tenant = "" if item.tenant == ANONYMOUS.tenant else f" ({item.tenant})"
         table.add_row(
             item.name,
-            f"{item.state} (revoked)" if is_revoked else item.state,
+            f"{item.state} (revoked)" if is_revoked else item.ending,
             f"{item.user or ''}{tenant}",
             application_of(item.task_queue),
             f"{item.started:%Y-%m-%d %H:%M:%S}",
-            one_line(item.summary),
+            one_line(_what_it_did(item)),
         )
     return table
+
+
+def _what_it_did(item: SagaListItem) -> str:
+    """A saga's summary, with what has failed last and the money that is at stake."""
+    if item.facts is None:
+        return item.summary
+    parts = [item.summary or item.facts.said]
+    for failure in item.facts.failures[-1:]:
+        subject = f"the undo of {failure.tool}" if failure.of == "undo" else failure.tool or "it"
+        parts.append(f"{subject} failed: {failure.message}")
+    parts += [f"{amount} still owed" for amount in by_currency(item.facts.money[MoneyKind.OWED])]
+    parts += [f"{amount} in doubt" for amount in by_currency(item.facts.money[MoneyKind.IN_DOUBT])]
+    return "; ".join(filter(None, parts))
 
 
 @saga.command

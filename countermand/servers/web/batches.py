@@ -10,15 +10,12 @@ from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.conflicts import BatchConflict, DuplicateLines
-from countermand.agents.batch.failures import read_failures
-from countermand.agents.batch.outcomes import by_currency
 from countermand.agents.batch.planning import read_resumable
 from countermand.agents.batch.plans import BatchPlan, LineVerdict, PlannedLine, plan_resume
 from countermand.agents.batch.state import BatchStatus, endings_to_retry
 from countermand.agents.batch.store import load_batch
 from countermand.application.batch_list import find_batches
 from countermand.saga.model.access import Scope
-from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.types import JsonObject
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
@@ -46,7 +43,7 @@ async def listed(count: int, client: Client, scope: Scope, topic: TopicState) ->
 
 
 async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:
-    """Keep publishing a batch's ``status``, a ``line/<index>`` for each ended line, its ``plans`` and ``failures``."""
+    """Keep publishing a batch's ``status``, a ``line/<index>`` for each ended line, and its ``plans``."""
     buttons = _ButtonPlans(client, topic)
     while True:
         began = asyncio.get_running_loop().time()
@@ -126,7 +123,7 @@ def plan_view(plan: BatchPlan) -> JsonObject:
 
 
 async def _follow_until_stopped(client: Client, batch: str, topic: TopicState, buttons: _ButtonPlans) -> None:
-    """Publish a batch's progress until it ends or pauses, and then its failures."""
+    """Publish a batch's progress until it ends or pauses."""
     rate = _ThroughputMeter()
     async with aclosing(batches.watch(client, batch)) as watched:
         async for status, ended in watched:
@@ -144,9 +141,6 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState, b
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
             await buttons.publish(status)
 
-    failures = await read_failures(client, batch)
-    topic.put("failures", [{**as_json(failure), "message": without_detail(failure.message)} for failure in failures])
-
 
 def _status(status: BatchStatus) -> JsonObject:
     return {
@@ -155,6 +149,4 @@ def _status(status: BatchStatus) -> JsonObject:
         "ended": status.ended,
         "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],
         "cancelled": status.cancelled,
-        "taken": [*by_currency(status.taken)],
-        "returned": [*by_currency(status.returned)],
     }

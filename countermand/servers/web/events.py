@@ -18,7 +18,7 @@ from temporalio.client import Client
 
 from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
-from countermand.saga.records.search import SagaQuery
+from countermand.saga.records.search import SagaFilters, SagaQuery
 from countermand.servers.access.users import NotFound, Permission, RequestDenied
 from countermand.servers.web import actions, batches, inbox, saga_list, sessions
 from countermand.servers.web.endpoints import BatchRefInput, NoInput, SagaRefInput
@@ -63,6 +63,13 @@ async def _sagas(call: RequestContext, permission: Permission, query: str) -> To
     return TopicSource(f"sagas {scope} {search} {call.user.sees_errors}", repeated(read))
 
 
+async def _overview(call: RequestContext, permission: Permission, query: str) -> TopicSource:
+    scope = call.user.scope(permission)
+    filters = SagaFilters.model_validate(dict(parse_qsl(query)))
+    read = partial(saga_list.overview, call, filters)
+    return TopicSource(f"overview {scope} {filters} {call.user.sees_errors}", repeated(read))
+
+
 async def _batch(call: RequestContext, permission: Permission, batch: str) -> TopicSource:
     await BatchRefInput(batch=batch).check(call, permission)
     return TopicSource(f"batch {batch}", partial(batches.follow_batch, call.site.client, batch))
@@ -102,7 +109,7 @@ TOPICS: Mapping[str, tuple[Permission, TopicResolver]] = {
     "session": (Permission.VIEW, _session),
     "saga": (Permission.VIEW, _saga),
     "sagas": (Permission.VIEW, _sagas),
-    "overview": (Permission.VIEW, _list(saga_list.overview)),
+    "overview": (Permission.VIEW, _overview),
     "health": (Permission.INSPECT, _health),
     "conversations": (Permission.CHAT, _first(inbox.conversations)),
     "approvals": (Permission.INSPECT, _list(inbox.approvals)),

@@ -9,7 +9,6 @@ from typing import IO
 from pydantic import JsonValue
 from starlette.background import BackgroundTask
 from starlette.responses import Response, StreamingResponse
-from temporalio.client import Client
 
 from countermand.application.lists import as_listed, find_sagas
 from countermand.saga.audit.database import LogReader, StoredLeaf, read_log
@@ -18,11 +17,10 @@ from countermand.saga.audit.export import export, of_tenant
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.receipt_checks import check_leaf
-from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel, JsonObject
-from countermand.saga.records.listing import read_overview
-from countermand.saga.records.search import SagaListItem, SagaQuery
+from countermand.saga.records.overview import read_overview
+from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery
 from countermand.servers.access.failures import describe
 from countermand.servers.access.users import MESSAGE_COST, Permission
 from countermand.servers.web.endpoints import NoInput, SagaRefInput
@@ -35,10 +33,8 @@ from countermand.servers.web.views import as_json
 
 async def search(call: RequestContext, given: SagaQuery) -> JsonValue:
     """Return a page of the ``sagas`` that the user may see, and the query parameters of the ``next`` page, if any."""
-    account_named = call.site.access.account_named
-    # Sagas record a user's account, which an operator may know only as an e-mail address.
-    given = given.model_copy(update={"user": given.user and account_named(given.user)})
-    accounts = [account_named(given.text)] if given.text else []
+    given = with_account(call, given)
+    accounts = [call.site.access.account_named(given.text)] if given.text else []
     items, has_more = await find_sagas(call.site.client, call.user.scope(Permission.VIEW), given, accounts)
 
     following: JsonValue = {"after": items[-1].started.isoformat(), "after_id": items[-1].id} if has_more else None
@@ -50,17 +46,25 @@ async def follow(call: RequestContext, given: SagaQuery, topic: TopicState) -> N
     topic.put("sagas", await search(call, given))
 
 
-async def overview(client: Client, scope: Scope, topic: TopicState) -> None:
-    """Publish the numbers for the overview's tiles and charts."""
-    topic.put("overview", as_json(await read_overview(client, scope)))
+async def overview(call: RequestContext, given: SagaFilters, topic: TopicState) -> None:
+    """Publish the figures of the sagas that the user may see."""
+    figures = await read_overview(call.site.client, call.user.scope(Permission.VIEW), with_account(call, given))
+    if not call.user.sees_errors:
+        figures = figures.model_copy(update={"failures": (), "other_failures": 0})
+    topic.put("overview", as_json(figures))
+
+
+def with_account[FiltersT: SagaFilters](call: RequestContext, given: FiltersT) -> FiltersT:
+    """Sagas record a user's account, which an operator may know only as an e-mail address."""
+    return given.model_copy(update={"user": given.user and call.site.access.account_named(given.user)})
 
 
 def _as_seen(item: SagaListItem, call: RequestContext) -> SagaListItem:
-    """Remove from a list item's cause what is not for the user."""
-    if item.cause is None:
-        return item
-    cause = item.cause.for_operator() if call.user.sees_errors else item.cause.for_customer(item.id)
-    return item.model_copy(update={"cause": cause})
+    """Remove from a list item the errors that are not for the user."""
+    if call.user.sees_errors:
+        return item.model_copy(update={"cause": item.cause and item.cause.for_operator()})
+    facts = item.facts and item.facts.model_copy(update={"failures": ()})
+    return item.model_copy(update={"cause": item.cause and item.cause.for_customer(item.id), "facts": facts})
 
 
 # A saga's receipts in the audit log, each with the result of its check.

@@ -38,7 +38,8 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
-from countermand.saga.records.store import SagaRecordStore, prepare
+from countermand.saga.records.sealing import prepare
+from countermand.saga.records.store import SagaRecordStore
 from countermand.testing.replay.bundle import load_bundle
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult
 from tests.support.histories import HISTORIES

@@ -39,8 +39,9 @@ from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
+from countermand.saga.records.sealing import prepare
 from countermand.saga.records.search import SagaQuery
-from countermand.saga.records.store import SagaRecordStore, prepare
+from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.storage.envelope import UndecodableValue
 from tests.support.audit.trails import Trail, order
 from tests.support.contexts import context
@@ -59,6 +60,10 @@ TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins", "jobs", "job_items"
 UNSIGNED = {
     "saga_words",
     "word_index",
+    "saga_facts",
+    "saga_amounts",
+    "saga_failures",
+    "saga_counts",
     "saga_locks",
     "saga_hidden_effects",
     "daily_totals",

@@ -1,5 +1,6 @@
 """The current code works with the databases of each release, after Temporal has deleted all their histories."""
 
+from collections import Counter
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
@@ -7,12 +8,16 @@ import pytest
 from langgraph.types import Command
 
 from countermand import TenantScope
+from countermand.application.lists import find_sagas
 from countermand.runtime.databases import log_location, open_audit_log
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.receipt_checks import VerificationReport
 from countermand.saga.audit.verify import verify
+from countermand.saga.model.ids import short_reference
+from countermand.saga.records.overview import read_overview
+from countermand.saga.records.search import SagaQuery
 from countermand.testing import until
 from tests.integration.compatibility.agency import AGENCY
 from tests.integration.compatibility.deployment import (
@@ -57,6 +62,21 @@ def test_the_audit_log_verifies(storage: Storage) -> None:
 
     assert verification.findings == ()
     assert verification.size >= 6
+
+
+async def test_old_records_count_in_the_overview_and_are_found_by_their_references(travel: Deployment) -> None:
+    client = await travel.sagas.client()
+    listed = (await find_sagas(client, None, SagaQuery(limit=100))).items
+
+    overview = await read_overview(client, None)
+
+    assert +Counter(overview.endings) == Counter(saga.ending for saga in listed)
+    assert (overview.endings["committed"] >= 3, overview.uncounted, overview.unknown) == (True, 0, 0)
+    rolled_back = {saga.id for saga in listed if saga.cause and saga.cause.kind != "revoked"}
+    by_cause = [await find_sagas(client, None, SagaQuery(failure=cause.id)) for cause in overview.failures]
+    assert {saga.id for page in by_cause for saga in page.items} == rolled_back != set()
+    found = await find_sagas(client, None, SagaQuery(text=short_reference(listed[-1].id)))
+    assert [saga.id for saga in found.items] == [listed[-1].id]
 
 
 async def test_a_new_saga_extends_the_audit_log(travel: Deployment, storage: Storage) -> None:

@@ -4,10 +4,11 @@ import { data } from "./api.js";
 import { act, listed, may, showMore } from "./app.js";
 import { empty } from "./approvals.js";
 import { h } from "./dom.js";
+import { failures, moneyFigures, overviewTopic, query } from "./overview.js";
 import { planned } from "./plans.js";
 import { revokeButton } from "./revocations.js";
 import { upload } from "./upload.js";
-import { STATES, badge, count, moment, title } from "./words.js";
+import { STATES, badge, count, moment } from "./words.js";
 
 const ORDER = ["committed", "kept", "no_effect", "undeclared", "compensating", "compensated", "revoked", "partly_compensated", "needs_attention"];
 
@@ -81,6 +82,7 @@ function progress(status) {
       ),
       status.invalid > 0 && h("span", { class: "bad" }, `${status.invalid.toLocaleString("en")} invalid`),
       status.running > 0 && h("span", { class: "do" }, `${status.running} running`),
+      status.running > 0 && status.rate > 0 && h("span", null, `${count(status.rate, "line")} per minute`),
     ),
   ];
 }
@@ -93,10 +95,12 @@ function waitingLines(pending) {
 
 export const batch = {
   title: (id) => id,
-  topics: (id) => [`batch:${id}`],
+  topics: (id) => [`batch:${id}`, overviewTopic({ batch: id })],
   view(id) {
     const table = data.get(`batch:${id}`) ?? {};
-    const { status, failures, plans = {} } = table;
+    const { status, plans = {} } = table;
+    const { overview } = data.get(overviewTopic({ batch: id }));
+    const link = (selection) => `/sagas?${query({ batch: id, ...selection })}`;
     const lines = Object.entries(table)
       .filter(([key]) => key.startsWith("line/"))
       .map(([, line]) => line);
@@ -104,27 +108,10 @@ export const batch = {
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/batches" }, "Batches")),
       h("div", { class: "head" }, h("h1", null, status?.title ?? id), status && h("span", { class: "badge calm" }, phase(status))),
-      status && [progress(status), whyPaused(status), controls(id, status, plans), figures(status), downloads(id)],
+      status && [progress(status), whyPaused(status), controls(id, status, plans), downloads(id)],
+      overview && moneyFigures(overview, link),
       status?.pending.length > 0 && waitingLines(status.pending),
-      failures?.length > 0 &&
-        h(
-          "section",
-          { class: "card" },
-          h("h2", null, "Why lines failed"),
-          h(
-            "ul",
-            null,
-            failures.map((one) =>
-              h(
-                "li",
-                null,
-                h("strong", null, count(one.lines, "line")),
-                one.tool && ` at ${title(one.tool)}`,
-                `: ${one.message}`,
-              ),
-            ),
-          ),
-        ),
+      overview && failures(overview, link, { batch: id }),
       lines.length > 0 &&
         h(
           "table",
@@ -172,19 +159,6 @@ function whyPaused({ paused, cancelled }) {
 function downloads(batch) {
   const link = (form) => h("a", { href: `/api/batches/${batch}/${form}`, download: true }, form.toUpperCase());
   return h("p", { class: "download" }, "Your file with the result of each row: ", link("xlsx"), " or ", link("csv"));
-}
-
-function figures(status) {
-  const shown = [
-    status.running > 0 && ["Lines per minute", String(status.rate)],
-    ["Money taken", status.taken.join(", ") || "–"],
-    ["Money returned", status.returned.join(", ") || "–"],
-  ];
-  return h(
-    "dl",
-    { class: "figures" },
-    shown.filter(Boolean).map(([name, value]) => h("div", null, h("dt", null, name), h("dd", null, value))),
-  );
 }
 
 // What each button says, given how many lines its plan runs.

@@ -1,15 +1,15 @@
-// How orders have ended over time, and the tools that made them fail.
+// How orders have ended over time.
 
 import { h } from "./dom.js";
-import { STATES, title } from "./words.js";
+import { STATES } from "./words.js";
 
-const ENDINGS = ["committed", "kept", "compensated", "partly_compensated", "needs_attention"];
+const ENDINGS = ["committed", "kept", "compensated", "revoked", "partly_compensated", "needs_attention"];
 const HOUR = 3_600_000;
 
-/** The charts of an overview; nothing while there are no orders. */
-export function charts({ hours, failed_tools: failed }) {
+/** The chart of an overview; nothing while there are no orders. */
+export function charts({ hours }) {
   const counted = Object.entries(hours).map(([hour, states]) => [new Date(hour), states]);
-  return counted.length > 0 && h("div", { class: "charts", "data-key": "charts" }, endings(counted), failures(failed));
+  return counted.length > 0 && h("div", { class: "charts", "data-key": "charts" }, endings(counted));
 }
 
 /** The last 24 hours if all orders are in them, otherwise the last 30 days. */
@@ -58,27 +58,5 @@ function endings(counted) {
       columns.map((column) => h("div", { title: inWords(column) }, column.counts.map(part))),
     ),
     h("p", { class: "axis" }, [0, columns.length / 2, -1].map((place) => h("small", null, columns.at(place).label))),
-  );
-}
-
-function failures(failed) {
-  return h(
-    "section",
-    { class: "card" },
-    h("h2", null, "Tools that fail most"),
-    h("small", null, failed.length ? "Rollbacks in the last 30 days" : "No tool has caused a rollback in 30 days."),
-    h(
-      "ol",
-      { class: "failures" },
-      failed.map(([tool, number]) =>
-        h(
-          "li",
-          null,
-          h("span", null, title(tool)),
-          h("strong", null, number.toLocaleString("en")),
-          h("i", { width: `${(100 * number) / failed[0][1]}%` }),
-        ),
-      ),
-    ),
   );
 }

@@ -30,7 +30,7 @@ const NAVIGATION = [
   ["/chat", "Chat", "chat"],
   ["/sagas", "Orders", "view"],
   ["/approvals", "Approvals", "inspect", () => data.get("approvals")?.approvals?.length],
-  ["/residuals", "Residuals", "inspect", undecided],
+  ["/residuals", "Needs attention", "inspect", undecided],
   ["/batches", "Batches", "inspect"],
 ];
 

@@ -7,14 +7,14 @@ import { h, icon } from "./dom.js";
 import { fields, sagaLink, title } from "./words.js";
 
 export const residuals = {
-  title: () => "Residuals",
+  title: () => "Needs attention",
   topics: () => ["residuals"],
   view() {
     const { residuals: held, unresponsive = [], has_more: hasMore } = data.get("residuals") ?? {};
     const healing = held?.filter((report) => !needsPerson(report));
     return [
-      h("h1", null, "Residuals"),
-      h("p", { class: "lead" }, "Effects that remain although their order did not commit."),
+      h("h1", null, "Needs attention"),
+      h("p", { class: "lead" }, "Orders that failed or were revoked, and could not be undone completely."),
       hasMore &&
         h("p", { class: "warning" }, "These are only the newest. ", h("a", { href: "/sagas?state=needs_attention" }, "Show all")),
       healing?.length === 0 &&
@@ -44,7 +44,7 @@ function silentCard(saga) {
     "article",
     { class: "card", "data-key": saga },
     h("header", null, h("h2", null, h("a", { href: sagaLink(saga) }, saga))),
-    h("p", null, "No worker responds for its residuals: start the worker of its task queue."),
+    h("p", null, "No worker responds for this order: start the worker of its task queue."),
   );
 }
 

@@ -66,7 +66,7 @@ async function watch(job) {
 export const revocation = {
   title: () => "Revoke",
   // The live connection tells when the session has ended.
-  topics: () => ["overview"],
+  topics: () => ["sagas:limit=1"],
   view(job) {
     if (shown.job !== job) watch(job);
     const { found, problem } = shown;

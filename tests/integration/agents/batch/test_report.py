@@ -12,20 +12,16 @@ from pydantic import BaseModel
 from countermand import Countermand, SagaState, compensable
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
-from countermand.agents.batch.outcomes import money_moved
 from countermand.agents.batch.report import BatchReport, BatchReportLine, read_report, summarize
 from countermand.agents.batch.state import FAILED, BatchSettings
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import as_html
 from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
-from countermand.saga.model.types import CallOutcome
-from order_desk.payments import authorize_payment, capture_payment
+from countermand.saga.model.reports import Residual, ResidualStatus, RollbackCause
 from tests.support.declarations import RAISES
 from tests.support.own_graphs import chain
 from tests.support.sagas.env import DemoEnv
-from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
 
@@ -111,35 +107,6 @@ def test_the_html_page_of_a_batch_without_results_says_so(report: BatchReport) -
     assert "No line has finished" in as_html(empty)
     assert "unfinished3100.0%" in Page(as_html(empty)).text
     assert report.lines
-
-
-@pytest.mark.parametrize(
-    ("captured", "capture_undo", "hold_undo", "money"),
-    [
-        (CallOutcome.DONE, CompensationStatus.NONE, CompensationStatus.NONE, (6_700, 0)),
-        (CallOutcome.DONE, CompensationStatus.DONE, CompensationStatus.NOOP, (6_700, 6_700)),
-        (CallOutcome.DONE, CompensationStatus.FAILED, CompensationStatus.DONE, (6_700, 6_700)),
-        (CallOutcome.DONE, CompensationStatus.FAILED, CompensationStatus.FAILED, (6_700, 0)),
-        (CallOutcome.UNKNOWN, CompensationStatus.DONE, CompensationStatus.NOOP, (6_700, 6_700)),
-        (CallOutcome.UNKNOWN, CompensationStatus.NOOP, CompensationStatus.DONE, (0, 0)),
-        (CallOutcome.REFUSED, CompensationStatus.NONE, CompensationStatus.DONE, (0, 0)),
-    ],
-)
-def test_returned_money_includes_the_refunds_of_both_undos(
-    captured: CallOutcome, capture_undo: CompensationStatus, hold_undo: CompensationStatus, money: tuple[int, int]
-) -> None:
-    total = {"total": Money(amount=6_700, currency="usd")}
-    made = (
-        (authorize_payment.name, CallOutcome.DONE, hold_undo),
-        (capture_payment.name, captured, capture_undo),
-    )
-    steps = tuple(
-        StepReport(no=no, key=f"b/l:{no}", agent=None, tool=tool, outcome=outcome, compensation=undo, undo_no=None)
-        for no, (tool, outcome, undo) in enumerate(made, start=1)
-    )
-    amounts = {step.no: total for step in steps if step.outcome is CallOutcome.DONE}
-    moved = money_moved(steps, amounts, SHARED)
-    assert (moved.taken.get("usd", 0), moved.returned.get("usd", 0)) == money
 
 
 async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections import Counter
 from collections.abc import Generator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -30,8 +31,9 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.encryption import envelope_of
+from countermand.saga.records.sealing import prepare
 from countermand.saga.records.search import SagaQuery, call_in_words, contents_of, effect_terms, result_in_words, term
-from countermand.saga.records.store import SagaRecordStore, prepare
+from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.storage.database import writing
 from countermand.saga.storage.rekeying import EncryptedColumns
 from tests.support.audit.trails import Trail
@@ -140,7 +142,8 @@ async def test_appends_that_wait_share_a_transaction_and_a_faulty_one_fails_alon
     assert len(heads) <= 3
     with read_log(tmp_path / LOG_FILE) as reader:
         assert verify(reader, log.trusted_keys(), heads).findings == ()
-    assert {count.state: count.sagas for count in await records.counts(ACME)} == {"committed": 20, "compensated": 1}
+    listed = await records.search(client, ACME, SagaQuery())
+    assert Counter(line.state for line in listed) == {"committed": 20, "compensated": 1}
     assert await records.find(client, "new7") == booking("new7")
 
 
@@ -171,7 +174,6 @@ async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: C
     ):
         assert "".join(line.id for line in await records.search(client, scope, search)) == expected, (scope, search)
     assert (await records.search(client, ADA, SagaQuery(id="a")))[0].summary == "Book flight: Paris"
-    assert [sum(count.sagas for count in await records.counts(scope)) for scope in (ACME, ADA)] == [4, 3]
     with log.engine.connect() as connection:
         stored = str([connection.execute(select(table)).all() for table in LogTables.metadata.sorted_tables])
     assert [secret for secret in ("Paris", "bk_a") if secret in stored] == []
@@ -278,7 +280,7 @@ async def test_the_later_closing_is_true_whichever_arrives_first(client: Client,
     assert saga is not None
     assert saga.state is SagaState.COMPENSATED
     assert [line.state for line in await records.search(client, ACME, SagaQuery())] == [SagaState.COMPENSATED]
-    assert [(count.state, count.sagas) for count in await records.counts(ACME)] == [(SagaState.COMPENSATED, 1)]
+    assert [line.id for line in await records.search(client, ACME, SagaQuery(ending=SagaState.COMPENSATED))] == ["a"]
 
 
 async def test_a_record_gets_a_new_key_and_keeps_its_signature(client: Client, log: AuditLog) -> None:

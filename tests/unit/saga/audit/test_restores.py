@@ -15,7 +15,7 @@ from countermand.saga.audit.log import HEADS_FILE, AuditLog, read_heads
 from countermand.saga.audit.receipt_checks import AuditFindingKind
 from countermand.saga.audit.verify import RESTORES, unexplained_heads
 from countermand.saga.model.errors import AuditLogRewound
-from countermand.saga.records.store import AuditWriter
+from countermand.saga.records.sealing import AuditWriter
 from tests.support.audit.trails import Trail, order
 
 

@@ -17,7 +17,7 @@ from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.ledger.decisions import ResidualAction, ResidualDecision
-from countermand.saga.records.store import append_closed
+from countermand.saga.records.sealing import append_closed
 from countermand.saga.recovery.backup_restore import behind_their_records, hold_everything
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.send import decide
