@@ -37,6 +37,8 @@ from countermand.saga.policy.limits import SessionPolicyState
 
 _MESSAGE_MISSING = for_developer("the message was not found", "it has expired, or its client uses another database")
 
+_EARLIER_CHARACTERS = 1_000
+
 _FILES = "countermand_files"
 """The key, in the ``additional_kwargs`` of a user's message, of the id under which it is stored with its files."""
 
@@ -46,12 +48,14 @@ class _NextTurnState(FrozenModel):
 
     Attributes:
         said: How many messages the conversation has had, with those that were dropped.
+        earlier_text: The end of what the user has written since the last turn that has made a call.
         thread: The graph's checkpoint at the end of the last committed turn.
         seen: What the policy remembers.
         remaining_tools: The tools with an effect that an edit could not undo.
     """
 
     said: int = 0
+    earlier_text: str = Field(default="", exclude_if=lambda text: not text)
     thread: ThreadState = ThreadState()
     seen: SessionPolicyState = Field(default_factory=SessionPolicyState)
     # In the contexts of 0.4, it is named ``asked_tools``.
@@ -146,6 +150,7 @@ class TurnTranscript:
             "remaining_tools": next_turn.remaining_tools,
             "context": conversation.stored and conversation.stored.ref,
             "said": next_turn.said,
+            "earlier_text": next_turn.earlier_text,
             "thread": next_turn.thread,
             "session_state": next_turn.seen,
         }
@@ -157,8 +162,10 @@ class TurnTranscript:
         if self.conversation:
             # Files are kept only if a model responded. A file that its provider rejects would fail every later turn.
             said = user_message(self.turn) if result.usage else HumanMessage(self.turn.text)
+            written = f"{self.turn.earlier_text}\n{self.turn.text}".strip()[-_EARLIER_CHARACTERS:]
+            earlier_text = "" if result.saga.steps else written
             after = self.conversation.adding(
-                [said, *result.conversation], thread=result.thread, seen=result.session_state
+                [said, *result.conversation], earlier_text=earlier_text, thread=result.thread, seen=result.session_state
             )
             context = await self.store.write(after.as_context(), replacing=after.stored)
         summary = TurnSummary(context=context, ending=result.ending)

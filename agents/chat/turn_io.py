@@ -62,6 +62,7 @@ class TurnInput(FrozenModel):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     Attributes:
+        earlier_text: The user's messages since the last turn that has made a call. An order is found by these too.
         message_id: Where a conversation's message is stored, with its files. Its session makes the turn's first run.
         turn_id: That of the message's ticket.
         session: The conversation's id; None for a line of a batch.
@@ -80,6 +81,7 @@ class TurnInput(FrozenModel):
     """
 
     text: str
+    earlier_text: str = Field(default="", exclude_if=not_)
     message_id: str = Field(default="", exclude_if=not_)
     turn_id: str = Field(default="", exclude_if=not_)
     has_files: bool = Field(default=False, exclude_if=not_)

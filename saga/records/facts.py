@@ -107,7 +107,7 @@ def facts_of(versions: Sequence[ClosedSaga], tools: Toolset, pseudonym: Callable
 
     def failure(of: FailedPart, tool: str, step_no: int | None, message: str) -> Failure:
         message = as_one_line(without_json(in_plain_words(message))).removeprefix(f"{tool}: ")
-        steps = [step for step in saga.steps if step.name == (step_no, tool)]
+        steps = [step for step in saga.steps if step.tool == tool and step_no in {None, step.no}]
         cause = reason_of(_without_values(message, steps))
         return Failure(id=pseudonym(f"{of} {tool} {cause}")[:12], of=of, tool=tool, step_no=step_no, message=message)
 

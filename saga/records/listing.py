@@ -154,6 +154,7 @@ async def read_running(client: Client, saga: RunningSaga) -> tuple[SagaListItem,
 
     is_undone = saga.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
     residuals = {step.no for step in effects if is_undone}
+    said = f"{start.earlier_text}\n{start.text}".strip()
     item = SagaListItem(
         **contents_of(saga.id, saga.state, effects, tools, labels=labels).model_dump(),
         id=saga.id,
@@ -164,9 +165,9 @@ async def read_running(client: Client, saga: RunningSaga) -> tuple[SagaListItem,
         state=saga.state,
         cause=None,
         started=saga.run.start_time,
-        facts=facts_so_far(saga.state, effects, residuals, tools, start.text, declared={}),
+        facts=facts_so_far(saga.state, effects, residuals, tools, said, declared={}),
     )
-    texts = (start.text, *(step.message for step in effects))
+    texts = (said, *(step.message for step in effects))
     return item, words_of(saga.id, (user, labels["thread"], item.summary), effects, texts=texts)
 
 
@@ -175,6 +176,7 @@ class _Start(StoredModel):
 
     thread: Annotated[str, BeforeValidator(lambda given: given if isinstance(given, str) else "")] = ""
     session: str | None = None
+    earlier_text: str = ""
     text: str = ""
     principal: Principal = ANONYMOUS
 

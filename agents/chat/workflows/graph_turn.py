@@ -167,6 +167,7 @@ class GraphTurn(ApplicationSaga):
         self._has_run_in_session = bool(turn.message_id)
         # The requests of that run may be handled before ``run`` starts.
         self._client = int(self._has_run_in_session)
+        self._saga.record_request(turn.earlier_text)
         self._record_message()
 
     @workflow.run
