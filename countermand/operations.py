@@ -7,7 +7,8 @@ from countermand.saga.recovery.completion_delivery import InvalidCompletion, com
 from countermand.saga.recovery.following import settled
 from countermand.saga.recovery.revoking import NotRevocable
 from countermand.saga.recovery.send import NoSuchResidual, ResidualsUnresponsive, decide
-from countermand.saga.revocation.client import revocation_lines, revoke
+from countermand.saga.revocation.client import revoke
+from countermand.saga.revocation.report import revocation_lines
 
 __all__ = [
     "AuditSigner",

@@ -91,20 +91,33 @@ def main() -> int:
     asked = parser.parse_args()
     keys = {key["id"]: key for key in json.loads(asked.keyring.read_text())["keys"]}
     first, *rest = asked.export.read_text().splitlines()
-    head = json.loads(first)["head"]
+    extent = json.loads(first)
+    head = extent["head"]
     faults = [] if signature_holds(head, head["size"] - 1, keys) else ["the head's signature does not hold"]
     previous: dict[str, Place] = {}
     leaves: set[int] = set()
+    gaps = 0
     for number, text in enumerate(rest, start=2):
         line = json.loads(text)
         receipt = line["receipt"]
         place = f"line {number}, saga {receipt['saga']}, receipt {receipt['n']}"
+        if "tenant" in extent and line.get("after_left_out"):
+            # Another tenant may have used the saga's id. Nothing signs this mark, so it is reported.
+            previous[receipt["saga"]] = receipt["n"], receipt["previous"]
+            gaps += 1
         faults += [f"{place}: {fault}" for fault in faults_of(line, head, keys, previous)]
         previous[receipt["saga"]] = receipt["n"] + 1, sha256(canonical(receipt)).hex()
         leaves.add(line["leaf"])
+    left_out: dict[str, int] = extent.get("left_out", {})
+    if "left_out" in extent and len(leaves) + sum(left_out.values()) != head["size"]:
+        faults.append(f"the export should have {head['size'] - sum(left_out.values())} receipts")
     for fault in faults:
         print(fault, file=sys.stderr)
     print(f"{len(leaves)} of the log's {head['size']} receipts, {len(faults)} faults")
+    for whose, count in left_out.items():
+        print(f"left out: {count} of {whose.replace('_', ' ')}")
+    if gaps:
+        print(f"not checked: how {gaps} of the receipts follow ones that are left out")
     return 1 if faults else 0
 
 

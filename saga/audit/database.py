@@ -355,6 +355,16 @@ class JobItemRow(LogTables):
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
 
+class RevocationRow(LogTables):
+    """A revocation's job that was confirmed. Temporal has its report."""
+
+    __tablename__ = "revocations"
+
+    id: Mapped[str] = mapped_column(String(64), primary_key=True)
+    tenant: Mapped[str] = mapped_column(String(64))
+    confirmed: Mapped[int] = mapped_column(BigInteger, index=True)
+
+
 class KeyRotationRow(LogTables):
     """The time since which all processes encrypt with a payload key, in an envelope. ``admin rekey`` writes it."""
 

@@ -66,11 +66,15 @@ RuleName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9._:/-]{1,128}$"
 
 
 class EntryBase(FrozenModel):
-    """Fields of every entry. ``seq`` counts from 1 within one ``SagaAuditEntries``; ``time`` is workflow time."""
+    """Fields of every entry. ``seq`` counts from 1 within one ``SagaAuditEntries``; ``time`` is workflow time.
+
+    At least one entry of each receipt names the stored ``tenant``, so that a tenant's export can have all its receipts.
+    """
 
     seq: int = Field(ge=1)
     time: AwareDatetime
     actor: Actor
+    tenant: str | None = Field(default=None, exclude_if=lambda tenant: tenant is None)
 
 
 class MessageEntry(EntryBase):

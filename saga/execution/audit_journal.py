@@ -147,7 +147,8 @@ class AuditJournal:
         why: dict[str, object] = {}
         if (cause := report.cause) is not None:
             why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)}
-        self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
+        tenant = self._principal.tenant
+        self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, tenant=tenant, **why)
 
         submitted = SagaAuditEntries(saga_id=self._saga_id, entries=tuple(self._entries))
         # A later segment closes its journal after each change, and submits only the new entries.

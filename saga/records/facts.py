@@ -6,7 +6,9 @@ all add up what it returns, and so they agree. ``fact_rows.py`` stores the facts
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Literal, get_args
+from typing import Annotated, Literal, get_args
+
+from pydantic import Field
 
 from countermand.saga.history.runs import ClosedSaga, MoneyDeclaration
 from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
@@ -29,6 +31,8 @@ _STATES: dict[str, SagaState] = {
 }
 
 ENDINGS: tuple[str, ...] = (*SagaState, *_STATES)
+
+FailureId = Annotated[str, Field(pattern=r"^[0-9a-f]{12}$")]
 
 type FailedPart = Literal["call", "undo"]
 
@@ -61,6 +65,20 @@ class Failure(FrozenModel):
     tool: str
     step_no: int | None
     message: str
+
+    def counted(self, sagas: int) -> CauseCount:
+        """The cause of this failure, as that of a number of sagas."""
+        return CauseCount(id=self.id, of=self.of, tool=self.tool, message=self.message, sagas=sagas)
+
+
+class CauseCount(FrozenModel):
+    """The number of sagas with one ``Failure.id``. ``message`` is that of one of them."""
+
+    id: str
+    of: FailedPart
+    tool: str
+    message: str
+    sagas: int
 
 
 class SagaFacts(StoredModel):

@@ -18,7 +18,7 @@ from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.access import Scope
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.records import indexing, statements
-from countermand.saga.records.facts import ENDINGS, FAILED_PARTS, FailedPart
+from countermand.saga.records.facts import ENDINGS, FAILED_PARTS, CauseCount
 from countermand.saga.records.listing import RunningSaga, read_running, running_sagas
 from countermand.saga.records.money import Amounts, MoneyKind, SagaMoney
 from countermand.saga.records.search import UNKNOWN, SagaFilters, SagaQuery
@@ -30,16 +30,6 @@ _CAUSES_SHOWN = 20
 
 _HISTORIES_READ = 200
 """Of how many sagas without a record the money is read. Each takes a request to Temporal."""
-
-
-class CauseCount(FrozenModel):
-    """The number of sagas with one ``Failure.id``. ``message`` is that of the newest."""
-
-    id: str
-    of: FailedPart
-    tool: str
-    message: str
-    sagas: int
 
 
 class Overview(FrozenModel):
@@ -151,7 +141,7 @@ async def _most_frequent(client: Client, counted: Sequence[Row[str, str, int, in
         # The saga may have changed since it was counted.
         failures = facts[newest].failures if newest in facts else ()
         if failure := next((each for each in failures if each.id == failure_id), None):
-            causes.append(CauseCount(**failure.model_dump(exclude={"step_no"}), sagas=sagas))
+            causes.append(failure.counted(sagas))
     return tuple(causes)
 
 

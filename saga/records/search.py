@@ -29,7 +29,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
-from countermand.saga.records.facts import Ending, SagaFacts, state_of
+from countermand.saga.records.facts import Ending, FailureId, SagaFacts, state_of
 from countermand.saga.records.money import MoneyKind
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
@@ -119,7 +119,7 @@ class SagaQuery(SagaFilters):
     state: SagaState | None = None
     ending: Ending | None = None
     money: MoneyKind | Literal["unknown"] | None = None
-    failure: str | None = Field(default=None, pattern=r"^[0-9a-f]{12}$")
+    failure: FailureId | None = None
     batches: tuple[str, ...] = Field(default=(), description="If there are any, a saga must be a line of one.")
     after: AwareDatetime | None = None
     after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")

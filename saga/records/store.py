@@ -18,11 +18,11 @@ from itertools import batched
 from typing import NamedTuple, override
 
 from cachetools import LRUCache
-from sqlalchemy import Connection, Engine, Row, Select, select
+from sqlalchemy import Connection, Engine, Row, Select, delete, select
 from temporalio.client import Client
 
 from countermand.saga.audit.chain import AuditReceipt
-from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, SearchTermRow
+from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow, RevocationRow, SearchTermRow
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
@@ -156,6 +156,8 @@ class SagaRecordStore(ClosedSagaStore):
         )
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
+        old_revocations = delete(RevocationRow).where(RevocationRow.confirmed < self._expiry_cutoff())
+        await self.database.write(lambda connection: connection.execute(old_revocations))
         await self.database.write(partial(claims.remove_erased_claims, self._expiry_cutoff()))
 
     async def erased_sagas(self, prefix: str) -> list[str]:

@@ -63,6 +63,22 @@ class Guidance(FrozenModel):
     next_step: str
 
 
+_WITHOUT_STEPS = {
+    "no_effect": Guidance(
+        meaning="It has changed nothing: its agent ended without a call that is in effect.",
+        cause="",
+        remains="",
+        next_step="If something should have been done, correct the request, and order it again.",
+    ),
+    "undeclared": Guidance(
+        meaning="It has called only undeclared tools, so nothing shows what it has changed, and nothing can undo that.",
+        cause="",
+        remains="",
+        next_step="Look at those tools' providers before you order it again.",
+    ),
+}
+
+
 class Offer(FrozenModel):
     """A decision that a saga would admit."""
 
@@ -71,8 +87,13 @@ class Offer(FrozenModel):
     needs_reason: bool
 
 
-def guidance_for(state: SagaState | None, cause: RollbackCause | None, residuals: Sequence[Residual]) -> Guidance:
-    """Explain a saga."""
+def guidance_for(
+    state: SagaState | None, cause: RollbackCause | None, residuals: Sequence[Residual], ending: str = ""
+) -> Guidance:
+    """Explain a saga. Its ``ending`` tells whether one that has committed has changed anything."""
+    if state is SagaState.COMMITTED and ending in _WITHOUT_STEPS:
+        return _WITHOUT_STEPS[ending]
+
     why = ""
     if cause is not None:
         verb = "was revoked" if cause.kind is CauseKind.REVOKED else "has stopped"

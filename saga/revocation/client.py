@@ -2,7 +2,7 @@
 
 import asyncio
 import uuid
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 
@@ -17,30 +17,27 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, why_gone
-from countermand.saga.history.segments import read_state
-from countermand.saga.history.temporal_queries import if_found, read_start_input
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.model.access import UNSET_SCOPE, Ownership, Scope, TenantScope, UnsetScope, missing_scope
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.exception_formatting import counted, for_developer
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import AUDIT, JOB
-from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState, is_unresolved
+from countermand.saga.model.reports import LASTING, SagaReport, is_unresolved
 from countermand.saga.model.types import ANONYMOUS, Principal
 from countermand.saga.recovery.following import latest_report
 from countermand.saga.recovery.revoking import NotRevocable, revocation, revoke_as, still_running, unless_stuck
-from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.revocation.job import (
     JobConfirmation,
     JobPhase,
-    PreviewedSaga,
     RevocationJob,
     RevocationJobInput,
     RevocationJobStatus,
-    page_id,
 )
-from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview, absent_steps
+from countermand.saga.revocation.preview import ExpectedOutcome, absent_steps
 from countermand.saga.revocation.recent_sagas import order_under_way, wait_for_records
+from countermand.saga.revocation.report import RevocationLine, RevocationReport, revocation_lines, with_current_totals
 from countermand.saga.revocation.selection import (
     NothingToRevoke,
     Selection,
@@ -56,6 +53,7 @@ from countermand.saga.revocation.selection import (
 ProgressCallback = Callable[[RevocationJobStatus], None]
 
 _SHOWN_SAGAS = 50
+_SEALED_WITHIN = 2.0
 
 _QUERY_TIMEOUT = timedelta(seconds=5)
 _WORKER_WITHIN = timedelta(seconds=60)
@@ -67,23 +65,6 @@ _CHECK_TIMEOUT = timedelta(minutes=30)
 
 _POLL_BACKOFF = Backoff(0.05, 1, factor=1.5)
 
-_IN_PREVIEW: dict[str, str] = {
-    ExpectedOutcome.UNDO: "will be undone",
-    ExpectedOutcome.CONFLICT: "with a conflict will be left whole",
-    ExpectedOutcome.UNAVAILABLE: "can't be undone now",
-    ExpectedOutcome.IRREVERSIBLE: "can't be undone",
-    ExpectedOutcome.GONE: "undone already",
-    ExpectedOutcome.NOT_FOUND: "changed or undone since, for a person to check",
-}
-_IN_REPORT: dict[str, str] = {
-    SagaState.COMPENSATED: "undone",
-    SagaState.PARTLY_COMPENSATED: "undone as far as possible",
-    SagaState.COMPENSATING: "still being undone",
-    SagaState.NEEDS_ATTENTION: "not fully undone, for a person to decide",
-    **_IN_PREVIEW,
-    ExpectedOutcome.CONFLICT: "with a conflict left whole",
-    ExpectedOutcome.UNAVAILABLE: "could not be undone",
-}
 _ADVICE_IF_LEFT_WHOLE = {
     ExpectedOutcome.CONFLICT: "a preview shows the later change. To undo the steps up to the conflict, and then decide "
     "it, pass --despite-conflicts",
@@ -91,57 +72,6 @@ _ADVICE_IF_LEFT_WHOLE = {
     ExpectedOutcome.NOT_FOUND: "if it is gone, pass --despite-conflicts. If its undo names it by an id, declare "
     'undo_by="id", which needs no such check',
 }
-
-
-class RevocationReport(RevocationJobStatus):
-    """The preview or the report of a job.
-
-    Its ``str`` is fit for the user of a chat: it has no values of other people, and no text of errors.
-
-    Attributes:
-        sagas: Its first 50 sagas. ``revocation_lines`` reads all of them.
-    """
-
-    sagas: tuple[SagaPreview, ...]
-
-    def __str__(self) -> str:
-        if self.confirmation is not None:
-            return in_a_sentence(self)
-        steps = [f"- {step}" for saga in self.sagas for step in saga.for_customer().deciding_steps]
-        return "\n".join([*steps, in_a_sentence(self)])
-
-
-def in_a_sentence(status: RevocationJobStatus) -> str:
-    """The totals of a job's report so far, or of its preview."""
-    if not status.preview.count and not status.is_working:
-        return "No saga will be undone."
-    if status.confirmation is None:
-        return _describe_totals(status.preview, _IN_PREVIEW, money_label=money_label_of(status))
-    return _describe_totals(status.done, _IN_REPORT, money_label=money_label_of(status))
-
-
-def money_label_of(status: RevocationJobStatus) -> str:
-    """What the money in a job's totals is. They leave out the sagas that are not fully undone, and may be refunded."""
-    if status.confirmation is None:
-        return "Money to return"
-    return "Money returned" if status.done.is_settled and not status.done.has_steps_left else "Money returned, at least"
-
-
-def _describe_totals(totals: RevocationTotals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
-    parts = [
-        f"{counted(totals.sagas[outcome], 'saga')} {words}"
-        for outcome, words in words_by_outcome.items()
-        if outcome in totals.sagas
-    ]
-    if unchecked := totals.steps.get(ExpectedOutcome.UNCHECKED):
-        parts.append(f"{counted(unchecked, 'step')} unchecked")
-    if irreversible := totals.steps.get(ExpectedOutcome.IRREVERSIBLE):
-        parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
-
-    sentence = "; ".join(parts) or "No saga so far"
-    if not totals.amounts:
-        return f"{sentence}."
-    return f"{sentence}. {money_label}: {', '.join(totals.amounts)}."
 
 
 async def revoke(
@@ -366,6 +296,10 @@ async def confirm(client: Client, job_id: str, confirmation: JobConfirmation) ->
     if status.confirmation is None:
         raise NotRevocable(f"{job_id} was discarded, or has expired: make a new preview")
 
+    from countermand.saga.revocation.listing import remember  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    await remember(client, status)
+
 
 async def stop_revoke(client: Client, job_id: str) -> None:
     """Let a job start no more revocations, or discard its preview. A job that has ended stays as it is."""
@@ -436,48 +370,18 @@ async def follow(
         await asyncio.sleep(next(pauses))
         status = await read_status(client, job_id)
 
-    sagas: list[SagaPreview] = []
-    async with aclosing(revocation_lines(client, status)) as previews:
-        async for saga in previews:
+    totals = await with_current_totals(client, status)
+    # A saga publishes its state a moment before it seals its record.
+    for pause in _POLL_BACKOFF.seconds(total=_SEALED_WITHIN):
+        if status.is_working or not totals.uncounted:
+            break
+        await asyncio.sleep(pause)
+        totals = await with_current_totals(client, status)
+
+    sagas: list[RevocationLine] = []
+    async with aclosing(revocation_lines(client, status)) as lines:
+        async for saga in lines:
             sagas.append(saga)
             if len(sagas) == _SHOWN_SAGAS:
                 break
-    return RevocationReport(**dict(await with_current_totals(client, status)), sagas=tuple(sagas))
-
-
-async def with_current_totals(client: Client, status: RevocationJobStatus) -> RevocationJobStatus:
-    """Count the sagas of a finished job again, if retries or operators may have settled some since."""
-    if status.phase is not JobPhase.DONE or status.done.is_settled:
-        return status
-    done = RevocationTotals()
-    async for saga in revocation_lines(client, status):
-        done = done.plus(saga)
-    return status.model_copy(update={"done": done})
-
-
-async def revocation_lines(client: Client, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
-    """Read all sagas of a job in the order of their undos: from its report, or else from its preview.
-
-    A saga whose revocation had not ended when its page was stored has its current state, and so have its steps.
-    """
-    for number in range(1, status.reported_pages + 1):
-        for saga in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
-            may_have_changed = saga.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
-            yield await _with_state(client, saga) if may_have_changed else saga.after_job(saga.state, remaining=())
-
-    first_unreported = status.reported_pages + 1
-    for number in range(first_unreported, status.previewed_pages + 1):
-        # A confirmed job works on one page at a time, so only that page's sagas may have been revoked already.
-        is_in_progress = status.confirmation is not None and number == first_unreported
-        for previewed in await read_start_input(client, page_id(status.id, "preview", number), list[PreviewedSaga]):
-            saga = previewed.preview
-            yield await _with_state(client, saga) if is_in_progress else saga
-
-
-async def _with_state(client: Client, saga: SagaPreview) -> SagaPreview:
-    """Return a preview with the current state of its saga and its steps, if the revocation of that saga has begun."""
-    state = await read_state(client, saga.id)
-    if state is None or state in LASTING:
-        return saga
-    steps = (await read_saga(client, saga.id)).steps
-    return saga.after_job(state, remaining={step.no for step in steps if step.in_effect})
+    return RevocationReport(**dict(totals), sagas=tuple(sagas))

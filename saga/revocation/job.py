@@ -11,6 +11,7 @@ Each saga's ledger has its revocation, which starts only once. So a job that is 
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -128,6 +129,7 @@ class RevocationJobStatus(FrozenModel):
         done: The totals of the sagas that the job has finished with.
         previewed_pages: The number of stored pages of the preview.
         reported_pages: The number of stored pages of the report.
+        unreachable: By tool, how many sagas wait for its provider, which has to be asked before they are undone.
     """
 
     id: str
@@ -142,6 +144,7 @@ class RevocationJobStatus(FrozenModel):
     done: RevocationTotals = RevocationTotals()
     previewed_pages: int = 0
     reported_pages: int = 0
+    unreachable: dict[str, int] = Field(default={}, exclude_if=not_)
 
     @property
     def is_working(self) -> bool:
@@ -227,6 +230,7 @@ class RevocationJob:
         self._status = given.status
         self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER)
         self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
+        self._unreachable: dict[str, str] = {}
 
     @workflow.run
     async def run(self, given: RevocationJobInput) -> RevocationJobStatus:
@@ -256,7 +260,7 @@ class RevocationJob:
     @workflow.query
     def status(self) -> RevocationJobStatus:
         """The job's phase and totals."""
-        return self._status
+        return self._status.model_copy(update={"unreachable": dict(Counter(self._unreachable.values()))})
 
     @workflow.update
     def confirm(self, confirmation: JobConfirmation) -> None:
@@ -291,7 +295,9 @@ class RevocationJob:
     async def _preview_page(self, page: SelectionPage, given: RevocationJobInput) -> RevocationJobInput:
         """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
         await self._scale_to_workers(len(page.sagas))
-        previews_by_saga = await asyncio.gather(*(self._in_slot(partial(_preview_undos, saga)) for saga in page.sagas))
+        previews_by_saga = await asyncio.gather(
+            *(self._in_slot(partial(_preview_undos, saga, {})) for saga in page.sagas)
+        )
 
         predictor = RevocationPredictor(given.forecast)
         previewed: list[PreviewedSaga] = []
@@ -357,7 +363,9 @@ class RevocationJob:
         """Preview a saga again, whatever its first preview said, and revoke it if it can be undone."""
         await self._wait_while_stopped()
         began = workflow.now()
-        preview = RevocationPredictor().predict(saga, await _preview_undos(saga, self._outage_deadline))
+        preview = RevocationPredictor().predict(
+            saga, await _preview_undos(saga, self._unreachable, self._outage_deadline)
+        )
         # An outage may have lasted until after a stop.
         await self._wait_while_stopped()
         status = self._status
@@ -428,11 +436,16 @@ def _previewed(saga: SelectedSaga, preview: SagaPreview, undo_previews: Sequence
     return PreviewedSaga(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
-async def _preview_undos(saga: SelectedSaga, retry_until: datetime | None = None) -> list[PreviewOrError]:
-    return [await _preview_undo(saga, step, retry_until) for step in saga.steps]
+async def _preview_undos(
+    saga: SelectedSaga, unreachable: dict[str, str], retry_until: datetime | None = None
+) -> list[PreviewOrError]:
+    """Preview a saga's undos. While one is retried, ``unreachable`` has its tool under the saga's id."""
+    return [await _preview_undo(saga, step, unreachable, retry_until) for step in saga.steps]
 
 
-async def _preview_undo(saga: SelectedSaga, step: SelectedStep, retry_until: datetime | None) -> PreviewOrError:
+async def _preview_undo(
+    saga: SelectedSaga, step: SelectedStep, unreachable: dict[str, str], retry_until: datetime | None
+) -> PreviewOrError:
     """Ask a step's tool what its undo would find now. Return the reason as a text if the tool can't be asked."""
     if step.undo is None:
         # The step is irreversible, so there is nothing to preview.
@@ -456,6 +469,7 @@ async def _preview_undo(saga: SelectedSaga, step: SelectedStep, retry_until: dat
             return await despite_late_heartbeats(run_preview)
         except ActivityError as error:
             if not was_not_taken(error):
+                unreachable[saga.id] = step.tool
                 raise
             return "no worker of its application is running"
 
@@ -463,6 +477,8 @@ async def _preview_undo(saga: SelectedSaga, step: SelectedStep, retry_until: dat
         return await despite_outage(preview_if_served, retry_until - workflow.now() if retry_until else timedelta())
     except ActivityError as error:
         return _failure_of(error)
+    finally:
+        unreachable.pop(saga.id, None)
 
 
 def _failure_of(error: ActivityError) -> str:

@@ -255,4 +255,4 @@ def _audit_entries(turn: TurnInput, model_calls: Sequence[ModelDecision]) -> lis
         entries.append(
             DecisionEntry(seq=seq, time=now, actor=actor, model=call.model, prompt=call.prompt, reply=call.reply)
         )
-    return entries
+    return [entry.model_copy(update={"tenant": turn.principal.stored.tenant}) for entry in entries]

@@ -110,15 +110,19 @@ def show(saga: SagaId, /, *, log: LogLocation = None, as_json: Json = False) -> 
 
 
 @audit.command
-def export(*, log: LogLocation = None) -> int:
-    """Export the log as JSON Lines.
+def export(
+    *,
+    tenant: Annotated[str | None, Parameter(help="Only this tenant's receipts.")] = None,
+    log: LogLocation = None,
+) -> int:
+    """Export the log as JSON Lines. Its first line counts the receipts that are left out.
 
     examples/verify_audit.py verifies an export without Countermand.
 
     Example: countermand audit export > audit.jsonl
     """
     with read_log(_log(log)) as reader:
-        sys.stdout.writelines(line + "\n" for line in export_log(reader))
+        sys.stdout.writelines(line + "\n" for line in export_log(reader, tenant))
     return 0
 
 

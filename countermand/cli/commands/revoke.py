@@ -53,18 +53,23 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.recovery.revoking import unless_stuck
 from countermand.saga.revocation.client import (
     ProgressCallback,
-    RevocationReport,
     confirm_revoke,
     follow,
-    in_a_sentence,
-    revocation_lines,
     start_preview,
     stop_revoke,
 )
 from countermand.saga.revocation.client import revoke as revoke_saga
 from countermand.saga.revocation.csv_export import csv_lines
 from countermand.saga.revocation.job import JobPhase, RevocationJobStatus
-from countermand.saga.revocation.preview import FINE, ExpectedOutcome, SagaPreview
+from countermand.saga.revocation.preview import FINE, ExpectedOutcome
+from countermand.saga.revocation.report import (
+    RevocationLine,
+    RevocationProgress,
+    RevocationReport,
+    in_a_sentence,
+    revocation_lines,
+    with_current_totals,
+)
 from countermand.saga.revocation.selection import Selection
 
 _SHOWN_UNDOS = 10
@@ -173,7 +178,9 @@ async def revoke(
         if stop:
             await stop_revoke(client, job_id)
 
-        previewing = _with_progress(lambda progress: follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING}))
+        previewing = _with_progress(
+            client, lambda progress: follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
+        )
         found = await unless_stuck(client, job_id, previewing, _NEEDS_TOOLS)
         if not json_output:
             await show_revocation(client, found, stdout())
@@ -279,7 +286,7 @@ async def run_job(
     """Confirm a job, and show its progress. A cancellation stops the job."""
     try:
         return await _with_progress(
-            lambda progress: confirm_revoke(client, job_id, actor=actor, reason=reason, progress=progress)
+            client, lambda progress: confirm_revoke(client, job_id, actor=actor, reason=reason, progress=progress)
         )
     except asyncio.CancelledError:
         await stop_revoke(client, job_id)
@@ -287,7 +294,9 @@ async def run_job(
         raise
 
 
-async def _with_progress(work: Callable[[ProgressCallback], Awaitable[RevocationReport]]) -> RevocationReport:
+async def _with_progress(
+    client: Client, work: Callable[[ProgressCallback], Awaitable[RevocationReport]]
+) -> RevocationReport:
     """Print a line every few seconds while a job works, or a hint if no worker responds."""
     latest: RevocationJobStatus | None = None
 
@@ -301,22 +310,30 @@ async def _with_progress(work: Callable[[ProgressCallback], Awaitable[Revocation
             await asyncio.wait([working], timeout=_PROGRESS_EVERY)
             if working.done():
                 return working.result()
-            stderr().print(_progress_of(latest), style="dim", soft_wrap=True)
+            progress = _progress_of(await with_current_totals(client, latest)) if latest else NEEDS_WORKER
+            stderr().print(progress, style="dim", soft_wrap=True)
     finally:
         working.cancel()
 
 
-def _progress_of(status: RevocationJobStatus | None) -> str:
-    if status is None:
-        return NEEDS_WORKER
+def _progress_of(status: RevocationProgress) -> str:
     if status.confirmation is None:
         return f"Looked at {counted(status.preview.count, 'saga')} so far …"
-    if not status.done.count:
-        return "Undoing the first saga …"
-    return f"{status.done.count:,} of {status.preview.count:,}: {in_a_sentence(status)}"
+    so_far = f"{status.done.count:,} of {status.preview.count:,}: {in_a_sentence(status)}"
+    return " ".join([so_far if status.done.count else "Undoing the first saga …", *_waits_of(status)])
 
 
-async def show_revocation(client: Client, status: RevocationJobStatus, console: Console) -> None:
+def _waits_of(status: RevocationProgress) -> list[str]:
+    """Say which providers don't answer, and which undos are failing."""
+    silent = [f"Waiting for the provider of {tool}: {counted(n, 'saga')}." for tool, n in status.unreachable.items()]
+    failing = [
+        one_line(f"The undo of {cause.tool} fails for {counted(cause.sagas, 'saga')}: {cause.message}")
+        for cause in status.failures
+    ]
+    return [*silent, *failing]
+
+
+async def show_revocation(client: Client, status: RevocationProgress, console: Console) -> None:
     """Print a preview with its first undos and all of its problems, or a report with what it has left."""
     is_preview = status.confirmation is None
     fine_sagas = 0
@@ -331,6 +348,8 @@ async def show_revocation(client: Client, status: RevocationJobStatus, console: 
     if is_preview and fine_sagas > _SHOWN_UNDOS:
         console.print(f"… and {fine_sagas - _SHOWN_UNDOS:,} more without a problem; --csv lists all.", style="dim")
 
+    for wait in _waits_of(status):
+        console.print(wait, style="red", soft_wrap=True)
     console.print(in_a_sentence(status), style="bold", soft_wrap=True)
     if status.phase is JobPhase.UNCONFIRMED and status.to_undo:
         console.print("This preview was discarded, or has expired. Nothing was changed.")
@@ -338,7 +357,7 @@ async def show_revocation(client: Client, status: RevocationJobStatus, console: 
         console.print("Their policy has four_eyes, so another person has to confirm.", style="yellow")
 
 
-def _show_saga(saga: SagaPreview, console: Console) -> None:
+def _show_saga(saga: RevocationLine, console: Console) -> None:
     """Print a saga's new state if it was revoked. Otherwise print what its undos would do, or what prevents them."""
     if saga.state is not None:
         console.print(f"{saga.id}: {saga.state}. See: countermand saga show {saga.id}", soft_wrap=True)

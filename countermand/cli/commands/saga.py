@@ -10,7 +10,7 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.application.lists import Page, as_listed, find_sagas
-from countermand.cli.commands.overview import INDEXING, overview, scoped
+from countermand.cli.commands.overview import INDEXING, overview, retry, revocations, scoped
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.parameters import GraphChoice
@@ -62,6 +62,7 @@ from countermand.saga.model.types import (
     ProbeAnswer,
     SagaOptions,
 )
+from countermand.saga.records.facts import ending_of
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.money import MoneyKind, by_currency
 from countermand.saga.records.search import SagaListItem, SagaQuery, amount_of, call_in_words, result_in_words
@@ -245,6 +246,8 @@ saga.command(overview)
 saga.command(recover)
 saga.command(reconcile)
 saga.command(revoke)
+saga.command(revocations)
+saga.command(retry)
 
 
 @saga.command(name="list")
@@ -331,11 +334,14 @@ async def show(
         detail = await _read_by_any_id(client, saga_id, queries=has_workers)
         usage_by_model = await usage_in(client, detail.id)
         described = await tools_for(client, detail.id)
+        ending, answer = await _why_empty(client, detail)
 
     if json_output:
         print_json({**detail.model_dump(mode="json"), "usage": usage_by_model})
     else:
-        _show_saga(detail, tools_of(client), described)
+        _show_saga(detail, tools_of(client), described, ending)
+        if answer:
+            stdout().print(f"The agent answered: {one_line(answer)}", soft_wrap=True)
         for model, used in usage_by_model.items():
             stdout().print(f"{model}: {used}")
 
@@ -355,7 +361,20 @@ async def _read_by_any_id(client: Client, given: str, *, queries: bool) -> SagaD
         return await read_saga(client, found[0].name, queries=queries)
 
 
-def _show_saga(detail: SagaDetail, tools: Toolset, described: Toolset) -> None:
+async def _why_empty(client: Client, detail: SagaDetail) -> tuple[str, str]:
+    """The ending of a request that has committed without an effect, and its agent's answer; otherwise empty texts."""
+    is_committed = detail.state is SagaState.COMMITTED and not detail.running
+    record = await records_of(client).find_even_if_empty(client, detail.id) if is_committed else None
+    if record is None or not record.is_empty:
+        return "", ""
+    from countermand.agents.batch.outcomes import read_result  # noqa: PLC0415 - as the next
+    from countermand.agents.chat.turn_io import TurnResult  # noqa: PLC0415 - it imports LangChain
+
+    result = await read_result(client, detail.id, TurnResult)
+    return ending_of(record), result.text if result else ""
+
+
+def _show_saga(detail: SagaDetail, tools: Toolset, described: Toolset, ending: str) -> None:
     """Print a saga's state and its steps, whatever it waits for or has left undone, and the next step.
 
     Only the ``tools`` know their money. The ``described`` ones know their summaries without the application's code.
@@ -363,7 +382,7 @@ def _show_saga(detail: SagaDetail, tools: Toolset, described: Toolset) -> None:
     console = stdout()
     running = ", running" if detail.running else ""
     console.print(f"{detail.id}: {detail.state or 'unknown'}{running}")
-    guidance = guidance_for(detail.state, detail.cause, detail.residuals)
+    guidance = guidance_for(detail.state, detail.cause, detail.residuals, ending)
     console.print(one_line(f"{guidance.cause} {guidance.meaning} {guidance.remains}"), soft_wrap=True)
 
     table = Table("step", "tool", "about", "returned", "outcome", "undo", "seconds", "money")

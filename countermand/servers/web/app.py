@@ -20,7 +20,7 @@ from countermand.saga.records.search import SagaQuery
 from countermand.saga.recovery.completion_delivery import InvalidCompletion, complete
 from countermand.saga.revocation.selection import Selection
 from countermand.servers.access.users import GRANTS, Permission, RequestDenied
-from countermand.servers.web import actions, agui, events, revocations, saga_list, sign_in, uploads
+from countermand.servers.web import actions, agui, events, retries, revocations, saga_list, sign_in, uploads
 from countermand.servers.web.endpoints import NoInput, SagaRefInput, guarded, public
 from countermand.servers.web.sign_in import SameOriginMiddleware
 from countermand.servers.web.site import RequestContext, SiteContext
@@ -39,6 +39,8 @@ PAGES = (
     "/sagas/{saga:path}",
     "/approvals",
     "/residuals",
+    "/retry",
+    "/revocations",
     "/revocations/{job}",
     "/batches",
     "/batches/{batch}",
@@ -131,6 +133,8 @@ ENDPOINTS = (
     guarded("POST /api/approvals", Permission.APPROVE, actions.ApprovalInput, actions.approve),
     guarded("POST /api/answers", Permission.CHAT, actions.ApprovalInput, actions.answer),
     guarded("POST /api/residuals", Permission.OPERATE, actions.ResolveResidualInput, actions.resolve),
+    guarded("GET /api/retries", Permission.OPERATE, retries.RetryPreviewInput, retries.preview),
+    guarded("POST /api/retries", Permission.OPERATE, retries.RetryInput, retries.retry),
     # Customers may revoke too, so these need only CHAT. Each handler limits a customer to their own sagas.
     guarded("POST /api/revocations", Permission.CHAT, Selection, revocations.preview),
     guarded("POST /api/revocations/confirm", Permission.CHAT, revocations.ConfirmRevocationInput, revocations.confirm),

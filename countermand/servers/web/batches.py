@@ -6,17 +6,20 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
+from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.conflicts import BatchConflict, DuplicateLines
 from countermand.agents.batch.planning import read_resumable
 from countermand.agents.batch.plans import BatchPlan, LineVerdict, PlannedLine, plan_resume
-from countermand.agents.batch.state import BatchStatus, endings_to_retry
+from countermand.agents.batch.state import HELD, BatchItem, BatchStatus, endings_to_retry
 from countermand.agents.batch.store import load_batch
 from countermand.application.batch_list import find_batches
+from countermand.saga.audit.database import JobItemRow
 from countermand.saga.model.access import Scope
 from countermand.saga.model.types import JsonObject
+from countermand.saga.records.jobs import QUEUED, RUNNING
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
 
@@ -33,6 +36,7 @@ RETRIES: dict[str, set[str]] = {
 
 _LISTED = (LineVerdict.RUN, LineVerdict.LEAVE, LineVerdict.REFUSED)
 _SHOWN_LINES = 20
+_UNFINISHED_LINES = 100
 
 
 async def listed(count: int, client: Client, scope: Scope, topic: TopicState) -> None:
@@ -43,7 +47,7 @@ async def listed(count: int, client: Client, scope: Scope, topic: TopicState) ->
 
 
 async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:
-    """Keep publishing a batch's ``status``, a ``line/<index>`` for each ended line, and its ``plans``."""
+    """Keep publishing a batch's ``status``, its ``plans``, a ``line/<id>`` for each ended line, and the others."""
     buttons = _ButtonPlans(client, topic)
     while True:
         began = asyncio.get_running_loop().time()
@@ -128,18 +132,24 @@ async def _follow_until_stopped(client: Client, batch: str, topic: TopicState, b
     async with aclosing(batches.watch(client, batch)) as watched:
         async for status, ended in watched:
             for attempt in ended:
-                line = attempt.item.line
-                row: JsonObject = {
-                    "number": line.number,
-                    "id": attempt.item.id,
-                    "text": line.text,
-                    "state": attempt.state,
-                    "attempt": attempt.attempt,
-                    "saga": attempt.saga,
-                }
-                topic.put(f"line/{attempt.item.id}", row)
+                topic.put(f"line/{attempt.item.id}", _row(attempt.item, attempt.state, attempt.saga))
+            topic.put("unfinished", await _unfinished(client, batch, status))
             topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
             await buttons.publish(status)
+
+
+async def _unfinished(client: Client, batch: str, status: BatchStatus) -> list[JsonValue]:
+    """The rows of the first running lines, and of the first that have yet to start."""
+    rows: list[JsonValue] = []
+    for state in (RUNNING, QUEUED, HELD) if status.ended < status.lines else ():
+        items = (await load_batch(client, batch, JobItemRow.state == state, limit=_UNFINISHED_LINES)).items
+        rows += [_row(item, "open", item.saga) if item.is_running else _row(item, QUEUED, None) for item in items]
+    return rows
+
+
+def _row(item: BatchItem, state: str, saga: str | None) -> JsonObject:
+    line = item.line
+    return {"key": item.id, "number": line.number, "id": item.shown_id, "text": line.text, "state": state, "saga": saga}
 
 
 def _status(status: BatchStatus) -> JsonObject:

@@ -19,6 +19,7 @@ from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.saga.records.jobs import ownership_of_batch
+from countermand.saga.records.store import records_of
 from countermand.servers.access.failures import EXPECTED, response_to
 from countermand.servers.access.users import Permission, RequestDenied
 from countermand.servers.web.sign_in import user_of
@@ -76,10 +77,12 @@ class SagaRefInput(OwnedResourceInput):
     async def _ownership(self, call: RequestContext) -> Ownership | None:
         client = call.site.client
         turn = parse_turn_id(self.saga)
-        if turn is None or await describe_workflow(client, self.saga):
-            return await ownership_of_saga(client, self.saga)
-        session, _ = turn
-        return await ownership_of_saga(client, self.saga) or await ownership_of_conversation(client, session)
+        ownership = await ownership_of_saga(client, self.saga)
+        if ownership or await describe_workflow(client, self.saga):
+            return ownership
+        if record := await records_of(client).find_even_if_empty(client, self.saga):
+            return Ownership.of(record.principal)
+        return await ownership_of_conversation(client, turn[0]) if turn else None
 
 
 class BatchRefInput(OwnedResourceInput):

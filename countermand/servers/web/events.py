@@ -20,7 +20,7 @@ from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
 from countermand.saga.records.search import SagaFilters, SagaQuery
 from countermand.servers.access.users import NotFound, Permission, RequestDenied
-from countermand.servers.web import actions, batches, inbox, saga_list, sessions
+from countermand.servers.web import actions, batches, inbox, revocations, saga_list, sessions
 from countermand.servers.web.endpoints import BatchRefInput, NoInput, SagaRefInput
 from countermand.servers.web.live_topics import TopicSource, TopicState, repeated
 from countermand.servers.web.saga_detail import follow_page
@@ -115,6 +115,7 @@ TOPICS: Mapping[str, tuple[Permission, TopicResolver]] = {
     "approvals": (Permission.INSPECT, _list(inbox.approvals)),
     "residuals": (Permission.INSPECT, _list(inbox.residuals)),
     "batches": (Permission.INSPECT, _first(batches.listed)),
+    "revocations": (Permission.OPERATE, _first(revocations.listed)),
     "batch": (Permission.INSPECT, _batch),
     "simulator": (Permission.OPERATE, _simulator),
 }

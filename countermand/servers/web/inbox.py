@@ -8,6 +8,7 @@ from temporalio.client import Client, WorkflowExecution
 
 from countermand.agents.chat.client import read_newest_request
 from countermand.agents.chat.store import conversations_of, sessions_of
+from countermand.application.lists import as_listed
 from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.saga.history.load import read_residuals
 from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
@@ -73,7 +74,7 @@ async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
 
     saga_ids = [saga_id_of(run.id) for run in runs]
     items = await records_of(client).list_items_of(client, scope, saga_ids)
-    orders = {item.name: item.model_dump(mode="json", include={"summary", "user", "money"}) for item in items}
+    orders = {item.name: as_listed(item) for item in items}
     topic.put("residuals", [{**_as_card(report), "order": orders.get(report.saga.id)} for report in reports if report])
     # A report is None if no worker responded in time.
     topic.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])

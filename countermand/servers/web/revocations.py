@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 
 from pydantic import JsonValue
 from starlette.responses import Response, StreamingResponse
+from temporalio.client import Client
 
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import JOB
@@ -16,12 +17,14 @@ from countermand.saga.recovery.revoking import NotRevocable
 from countermand.saga.revocation import client as jobs
 from countermand.saga.revocation.csv_export import csv_lines
 from countermand.saga.revocation.job import JobConfirmation, RevocationJobStatus
-from countermand.saga.revocation.preview import SagaPreview
+from countermand.saga.revocation.listing import list_revocations
+from countermand.saga.revocation.report import RevocationLine, revocation_lines, with_current_totals
 from countermand.saga.revocation.selection import Selection
 from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions
 from countermand.servers.web.actions import Reason, check_may_revoke
 from countermand.servers.web.endpoints import Name
+from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 
@@ -73,24 +76,31 @@ async def _own_conversation(call: RequestContext, given: Selection) -> str:
 
 async def read(call: RequestContext, given: JobRefInput) -> JsonValue:
     """Return a job's status. Unless the job is at work, add its first sagas with a problem, and its first without."""
-    status = await jobs.with_current_totals(call.site.client, await _status(call, given))
+    status = await with_current_totals(call.site.client, await _status(call, given))
+    if not call.user.sees_errors:
+        status = status.model_copy(update={"failures": ()})
     problems: list[JsonValue] = []
     others: list[JsonValue] = []
     if not status.is_working:
         async for line in _lines(call, status):
-            listed = others if line.is_fine else problems
-            if len(listed) < _LISTED:
-                listed.append({**as_json(line), "outcome": line.outcome})
-    totals = status.done if status.confirmation else status.preview
+            shown = others if line.is_fine else problems
+            if len(shown) < _LISTED:
+                shown.append({**as_json(line), "outcome": line.outcome})
     return {
         **as_json(status),
         "chosen": str(status.selection),
-        "amounts": [*totals.amounts],
-        "money_label": jobs.money_label_of(status),
-        "may_change": status.is_working or not status.done.is_settled,
+        "sums": {name: ", ".join(amounts) for name, amounts in status.sums.items()},
+        "may_change": status.is_working or not status.done.is_settled or status.uncounted > 0,
         "problems": problems,
         "others": others,
     }
+
+
+async def listed(count: int, client: Client, scope: Scope, topic: TopicState) -> None:
+    """Publish a tenant's newest revocations."""
+    found = await list_revocations(client, scope, count + 1)
+    topic.put("revocations", [{**as_json(job), "id": job.id.removeprefix(JOB)} for job in found[:count]])
+    topic.put("has_more", len(found) > count)
 
 
 async def confirm(call: RequestContext, given: ConfirmRevocationInput) -> JsonValue:
@@ -125,8 +135,8 @@ async def _status(call: RequestContext, given: JobRefInput) -> RevocationJobStat
     return status
 
 
-async def _lines(call: RequestContext, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
-    async for line in jobs.revocation_lines(call.site.client, status):
+async def _lines(call: RequestContext, status: RevocationJobStatus) -> AsyncGenerator[RevocationLine]:
+    async for line in revocation_lines(call.site.client, status):
         yield line if call.user.sees_errors else line.for_customer()
 
 

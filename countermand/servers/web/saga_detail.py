@@ -27,7 +27,9 @@ from countermand.saga.model.ids import SagaName
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, Principal
+from countermand.saga.records.facts import ending_of
 from countermand.saga.records.search import contents_of
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.guidance import decision_in_words, offers_for
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.servers.web.live_topics import TopicState
@@ -91,8 +93,8 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         own = await _own_view(client, saga_id, history.events)
     else:
         own = await _recorded_view(client, saga_id)
-    if own.ending and (segments := await locate(client, saga_id)) and not segments.later:
-        # A turn's result has its saga's report, so no worker is needed.
+    if own.ending and not ((segments := await locate(client, saga_id)) and segments.later):
+        # A turn's result, or its empty record, has all there is to know. So no worker is needed.
         return own
 
     detail = await read_saga(client, saga_id)
@@ -118,7 +120,7 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
 
 async def _recorded_view(client: Client, saga_id: str) -> SagaView:
     """Build the view of a saga from its record, when Temporal has deleted its history, or a later saga has its id."""
-    closed = await read_closed(client, saga_id)
+    closed = await records_of(client).find_even_if_empty(client, saga_id)
     if closed is None and (name := SagaName.parse(saga_id)):
         closed = await read_closed(client, *name)
     tools = tools_of(client)
@@ -137,7 +139,9 @@ async def _recorded_view(client: Client, saga_id: str) -> SagaView:
         started=closed.started,
         ended=None,
         summary=contents_of(saga_id, closed.state, closed.steps, tools).summary,
+        said=closed.said,
         by=closed.principal.user,
+        ending=ending_of(closed) if closed.is_empty else "",
     )
 
 

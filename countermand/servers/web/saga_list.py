@@ -93,7 +93,7 @@ async def receipts(call: RequestContext, given: SagaRefInput) -> JsonObject:
 def _read_receipts(site: SiteContext, saga_id: str, tenant: str) -> list[_ReceiptView]:
     ring = read_keyring(site.state_folder / KEYRING_FILE)
     with _read_log(site) as log:
-        return [_checked_receipt(leaf, ring) for leaf in of_tenant(log.leaves_of(saga_id), tenant, default=tenant)]
+        return [_checked_receipt(leaf, ring) for leaf in of_tenant(log.leaves_of(saga_id), tenant)]
 
 
 def _checked_receipt(leaf: StoredLeaf, ring: Keyring) -> _ReceiptView:

@@ -148,7 +148,7 @@ class SagaView(FrozenModel):
             residuals = tuple(residual.for_customer() for residual in residuals)
             steps = tuple(map(_for_customer, self.steps))
             view = self.model_copy(update={"steps": steps, "offers": {}, "decisions": ()})
-        guidance = guidance_for(self.state, cause, residuals)
+        guidance = guidance_for(self.state, cause, residuals, self.ending)
         return as_json(view.model_copy(update={"cause": cause, "residuals": residuals, "guidance": guidance}))
 
 

@@ -64,6 +64,7 @@ UNSIGNED = {
     "saga_amounts",
     "saga_failures",
     "saga_counts",
+    "revocations",
     "saga_locks",
     "saga_hidden_effects",
     "daily_totals",

@@ -8,9 +8,11 @@ import { failures, moneyFigures, overviewTopic, query } from "./overview.js";
 import { planned } from "./plans.js";
 import { revokeButton } from "./revocations.js";
 import { upload } from "./upload.js";
-import { STATES, badge, count, moment } from "./words.js";
+import { STATES, badge, count, moment, sagaLink } from "./words.js";
 
 const ORDER = ["committed", "kept", "no_effect", "undeclared", "compensating", "compensated", "revoked", "partly_compensated", "needs_attention"];
+
+const UNFINISHED = { queued: "Queued", waiting: "Waiting" };
 
 export const batches = {
   title: () => "Batches",
@@ -51,6 +53,7 @@ function phase(status) {
 
 function progress(status) {
   const text = `${status.ended.toLocaleString("en")} of ${count(status.lines, "line")} ended`;
+  const queued = status.lines - status.ended - status.running;
   return [
     h(
       "div",
@@ -82,6 +85,7 @@ function progress(status) {
       ),
       status.invalid > 0 && h("span", { class: "bad" }, `${status.invalid.toLocaleString("en")} invalid`),
       status.running > 0 && h("span", { class: "do" }, `${status.running} running`),
+      queued > 0 && h("span", null, `${queued.toLocaleString("en")} queued`),
       status.running > 0 && status.rate > 0 && h("span", null, `${count(status.rate, "line")} per minute`),
     ),
   ];
@@ -101,10 +105,7 @@ export const batch = {
     const { status, plans = {} } = table;
     const { overview } = data.get(overviewTopic({ batch: id }));
     const link = (selection) => `/sagas?${query({ batch: id, ...selection })}`;
-    const lines = Object.entries(table)
-      .filter(([key]) => key.startsWith("line/"))
-      .map(([, line]) => line);
-    lines.sort((one, other) => one.number - other.number);
+    const lines = linesOf(table);
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/batches" }, "Batches")),
       h("div", { class: "head" }, h("h1", null, status?.title ?? id), status && h("span", { class: "badge calm" }, phase(status))),
@@ -112,44 +113,42 @@ export const batch = {
       overview && moneyFigures(overview, link),
       status?.pending.length > 0 && waitingLines(status.pending),
       overview && failures(overview, link, { batch: id }),
-      lines.length > 0 &&
-        h(
-          "table",
-          { class: "list" },
-          h(
-            "thead",
-            null,
-            h(
-              "tr",
-              null,
-              ["Line", "Order", "State"].map((head) => h("th", { scope: "col" }, head)),
-            ),
-          ),
-          h(
-            "tbody",
-            null,
-            lines
-              .slice(0, 500)
-              .map((line) =>
-                h(
-                  "tr",
-                  { "data-key": line.id },
-                  h("td", null, line.number),
-                  h("td", { class: "text" }, h("a", { href: `/sagas/${line.saga}` }, line.text)),
-                  h("td", null, badge(line.state)),
-                ),
-              ),
-          ),
-        ),
-      lines.length > 500 &&
-        h(
-          "p",
-          { class: "soft" },
-          `The first 500 of ${count(lines.length, "line")}. The result has all of them.`,
-        ),
+      lines.length > 0 && linesTable(lines),
+      status?.lines > lines.length &&
+        h("p", { class: "soft" }, `This shows ${lines.length} of ${count(status.lines, "line")}. The result has all of them.`),
     ];
   },
 };
+
+/** The first lines that have ended, with those that run or are next. A line that runs again has both rows. */
+function linesOf({ status, unfinished = [], ...table }) {
+  const byNumber = (one, other) => one.number - other.number;
+  const ended = Object.entries(table).flatMap(([key, line]) => (key.startsWith("line/") ? [line] : []));
+  const current = new Map(ended.sort(byNumber).slice(0, 500).map((line) => [line.key, line]));
+  for (const line of unfinished) {
+    // Without a worker, a line's row stays as it was when its saga began.
+    if (current.get(line.key)?.saga !== line.saga) current.set(line.key, line);
+  }
+  const waits = new Set(status?.pending.map(({ saga }) => saga));
+  return [...current.values()].map((line) => (waits.has(line.saga) ? { ...line, state: "waiting" } : line)).sort(byNumber);
+}
+
+function linesTable(lines) {
+  const row = ({ key, number, id, text, state, saga }) =>
+    h(
+      "tr",
+      { "data-key": key },
+      h("td", { class: "line-id" }, id, h("small", null, `row ${number}`)),
+      h("td", { class: "text" }, saga ? h("a", { href: sagaLink(saga) }, text) : text),
+      h("td", null, state in UNFINISHED ? h("span", { class: "badge calm" }, UNFINISHED[state]) : badge(state)),
+    );
+  return h(
+    "table",
+    { class: "list lines", "data-key": "lines" },
+    h("thead", null, h("tr", null, ["Line", "Order", "State"].map((head) => h("th", { scope: "col" }, head)))),
+    h("tbody", null, lines.map(row)),
+  );
+}
 
 function whyPaused({ paused, cancelled }) {
   if (cancelled) return h("p", null, `It was ${paused}. Resuming it runs the lines that have not begun.`);

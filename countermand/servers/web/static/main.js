@@ -9,7 +9,8 @@ import { h, render } from "./dom.js";
 import { followLink, loginView, returnToPage } from "./login.js";
 import { orders } from "./orders.js";
 import { residuals, undecided } from "./residuals.js";
-import { revocation } from "./revocations.js";
+import { retry } from "./retry.js";
+import { revocation, revocations } from "./revocations.js";
 import { saga } from "./sagas.js";
 import { batch, batches } from "./batches.js";
 
@@ -21,6 +22,8 @@ const PAGES = [
   [/^\/sagas\/(.+)$/, saga],
   [/^\/approvals$/, approvals],
   [/^\/residuals$/, residuals],
+  [/^\/retry$/, retry],
+  [/^\/revocations$/, revocations],
   [/^\/revocations\/(.+)$/, revocation],
   [/^\/batches$/, batches],
   [/^\/batches\/(.+)$/, batch],

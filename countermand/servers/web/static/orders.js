@@ -92,6 +92,7 @@ export const orders = {
         "nav",
         { class: "paging", "aria-label": "More orders" },
         may("inspect") && h("a", { href: "/api/audit", download: true }, "Download the audit log"),
+        may("operate") && h("a", { href: "/revocations" }, "Revocations"),
         search().after && h("a", { href: address({}) }, "Newest orders"),
         page?.next && h("a", { href: address(page.next) }, "Older orders"),
       ),

@@ -4,19 +4,22 @@ import { data, post } from "./api.js";
 import { app, may, notice } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
+import { amounts, failures, overviewTopic, query } from "./overview.js";
 import { fields, sagaLink, title } from "./words.js";
 
 export const residuals = {
   title: () => "Needs attention",
-  topics: () => ["residuals"],
+  topics: () => ["residuals", overviewTopic({})],
   view() {
     const { residuals: held, unresponsive = [], has_more: hasMore } = data.get("residuals") ?? {};
     const healing = held?.filter((report) => !needsPerson(report));
+    const { overview } = data.get(overviewTopic({}));
     return [
       h("h1", null, "Needs attention"),
       h("p", { class: "lead" }, "Orders that failed or were revoked, and could not be undone completely."),
       hasMore &&
         h("p", { class: "warning" }, "These are only the newest. ", h("a", { href: "/sagas?state=needs_attention" }, "Show all")),
+      overview && failures(overview, (selection) => `/sagas?${query(selection)}`, {}, ["undo"]),
       healing?.length === 0 &&
         !undecided() &&
         empty("Nothing needs a decision", "An effect that can't be undone appears here."),
@@ -57,8 +60,9 @@ function card(saga) {
       "header",
       null,
       h("h2", null, h("a", { href: sagaLink(id) }, order?.summary || id)),
-      order && h("span", { class: "soft" }, [order.user, ...order.money].filter(Boolean).join(" · ")),
+      order && h("span", { class: "soft" }, [order.user, ...amounts(order.amounts.owed).map((owed) => `${owed} still owed`)].filter(Boolean).join(" · ")),
     ),
+    order?.said && h("p", { class: "soft" }, h("q", null, order.said)),
     [cause?.message, ...decisions].map((text) => text && h("p", { class: "soft" }, text)),
     saga.residuals.toReversed().map((one) => residualForm(saga, one)),
   );

@@ -2,7 +2,7 @@
 
 import { data, get } from "./api.js";
 import { act, app, may } from "./app.js";
-import { h, icon } from "./dom.js";
+import { elements, h, icon } from "./dom.js";
 import { residualForm } from "./residuals.js";
 import { isRevocable, revokeButton } from "./revocations.js";
 import { spoken, summary, track } from "./track.js";
@@ -36,7 +36,7 @@ export const saga = {
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Orders")),
       h("div", { class: "head" }, h("h1", null, shown.summary || "No effect"), badge(stateOf(shown))),
-      !shown.summary && shown.said && h("blockquote", null, shown.said),
+      shown.said && h("blockquote", null, shown.said),
       h(
         "p",
         { class: "soft" },
@@ -44,7 +44,7 @@ export const saga = {
         links(shown),
       ),
       guidance(shown),
-      track(shown),
+      (shown.running || shown.steps.length > 0) && track(shown),
       remains(shown),
       actions(shown),
       h("p", { class: "soft saga-id", "data-key": "id" }, "Saga ", h("code", null, id)),
@@ -53,11 +53,13 @@ export const saga = {
   },
 };
 
-function guidance({ guidance: { meaning, cause, remains: left, next_step: nextStep }, decisions }) {
+function guidance({ guidance: { meaning, cause, remains: left, next_step: nextStep }, decisions, ending, answer }) {
+  const isExplained = ["no_effect", "undeclared"].includes(ending) && answer.length > 0;
   return h(
     "section",
     { class: "card guidance", "data-key": "guidance" },
     h("p", null, [cause, meaning, left].join(" ")),
+    isExplained && [h("p", { class: "soft" }, "The agent answered:"), h("blockquote", null, elements(answer))],
     decisions.map((text) => h("p", { class: "soft" }, text)),
     may("inspect") && h("p", null, h("strong", null, "Next: "), nextStep),
   );

@@ -1,4 +1,4 @@
-"""The settings with which a process has reached Temporal before, and the sagas' facts."""
+"""The settings with which a process has reached Temporal before, the sagas' facts, and the list of revocations."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -34,5 +34,11 @@ def upgrade() -> None:
         sa.Column("failure", sa.String(12), primary_key=True),
         sa.Column("part", sa.String(4), nullable=False),
         sqlite_with_rowid=False,
+    )
+    op.create_table(
+        "revocations",
+        sa.Column("id", sa.String(64), primary_key=True),
+        sa.Column("tenant", sa.String(64), nullable=False),
+        sa.Column("confirmed", sa.BigInteger(), nullable=False, index=True),
     )
     op.execute("UPDATE word_index SET next_leaf = 0")

@@ -82,6 +82,8 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/approvals", {"id": f"{saga}:1", "digest": "d", "granted": True}, callers("approver operator")),
         ("POST /api/answers", {"id": f"{saga}:1", "digest": "d", "granted": True}, frozenset()),
         ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
+        ("GET /api/retries", None, ALL_OPERATORS),
+        ("POST /api/retries", {"failure": "0" * 12, "sagas": [saga]}, ALL_OPERATORS),
         ("POST /api/batches/control", {"batch": batch, "action": "resume"}, OPERATORS),
         ("GET /api/batches/{batch}/{form}", None, STAFF),
         ("POST /api/batches/check", file, ALL_OPERATORS),
@@ -95,6 +97,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     assert routes == PUBLIC | OF_REVOCATIONS.keys() | {"POST /api/revocations", *(address for address, _, _ in cases)}
     for address, body, expected in cases:
         path = address.replace("{saga:path}", saga).format(batch=batch, form="csv")
+        path += f"?failure={'0' * 12}" if address == "GET /api/retries" else ""
         assert await shop.admitted(path, body) == expected, (address, body)
 
 
@@ -155,12 +158,18 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await check("conversations", session, OWNER)
     await check("batches", batch, STAFF)
     await check(f"batch:{batch}", "", STAFF)
+    await check("revocations", "", ALL_OPERATORS)
     await check("simulator", "", frozenset())
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
     await check("overview", '"needs_attention": 1', OWNER | STAFF)
+    await check("overview", "inventory.release: declined", STAFF)
     await shop.served.world.clear_faults()
-    await shop.post("/api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, "operator-other")
+    (row,) = (await shop.http.get("/api/sagas", params={"id": saga}, headers=bearer("operator-own"))).json()["sagas"]
+    retry: JsonObject = {"failure": row["failure"]["id"], "sagas": [saga]}
+    assert "not retried" in (await shop.post("/api/retries", retry, "operator-foreign")).text
+    assert "inventory.release" not in await shop.served.world.operations()
+    await shop.post("/api/retries", retry, "operator-other")
     await check(f"sagas:state=compensated&user=ada&id={saga}", saga, OWNER | STAFF)
     lists = {caller: await shop.http.get("/api/sagas?user=ada", headers=bearer(caller)) for caller in EVERYONE}
     assert {caller for caller, answer in lists.items() if saga in answer.text} == OWNER | STAFF

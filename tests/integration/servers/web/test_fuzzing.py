@@ -49,6 +49,7 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         "/api/approvals": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],
         "/api/answers": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],
         "/api/residuals": [{"saga": saga, "step": 1, "choice": "retry"}],
+        "/api/retries": [{"failure": "0" * 12, "sagas": [saga], "reason": ""}],
         "/api/revocations": [{"id": saga, "after": saga, "since": "2026-01-01T00:00Z", "user": "ada", "last": True}],
         "/api/revocations/confirm": [{"job": "none", "reason": ""}],
         "/api/revocations/stop": [{"job": "none"}],

@@ -367,7 +367,8 @@ NAMES_NO_ORDER = {
     *("POST /api/batches", "POST /api/batches/check"),
     # These are about the server, or a whole scope. ``test_access.py`` tries them with each role.
     *("GET /api/me", "GET /api/live", "POST /api/faults"),
-    *("topic health", "topic overview", "topic residuals", "topic simulator"),
+    *("topic health", "topic overview", "topic residuals", "topic revocations", "topic simulator"),
+    *("GET /api/retries", "POST /api/retries"),
 }
 HAS_NO_CALLER = {"operations.complete", "operations.decide", "operations.revocation_lines", "operations.settled"}
 """Like the command line, these are for whoever holds the keys."""
