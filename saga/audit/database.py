@@ -163,7 +163,9 @@ class WordIndexRow(LogTables):
 
     __tablename__ = "word_index"
 
-    next_leaf: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    # A worker of 0.7 may still be running. It indexes less of each version, so its progress must not count.
+    next_leaf_of_0_7: Mapped[int] = mapped_column("next_leaf", BigInteger, primary_key=True, autoincrement=False)
+    next_leaf: Mapped[int] = mapped_column("next_version", BigInteger, server_default="0")
     key: Mapped[bytes] = mapped_column(LargeBinary)
 
 

@@ -65,6 +65,12 @@ def remove(records: Collection[int], connection: Connection) -> None:
         connection.execute(delete(FailureRow).where(FailureRow.record.in_(records)))
 
 
+def remove_orphans(connection: Connection) -> None:
+    """Delete the facts of the oldest records, if a worker of 0.7 has deleted only those records."""
+    oldest = select(func.min(RecordRow.id)).scalar_subquery()
+    remove(connection.scalars(select(FactsRow.record).where(FactsRow.record < oldest).limit(1_000)).all(), connection)
+
+
 def outdated(leaves: ColumnElement[bool]) -> Select[int]:
     """Build the query for the records whose facts lack one of these versions, the newest first."""
     is_covered = exists().where(FactsRow.record == RecordVersionRow.record, FactsRow.leaf >= RecordVersionRow.leaf)

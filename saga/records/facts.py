@@ -13,6 +13,7 @@ from pydantic import Field
 from countermand.saga.history.runs import ClosedSaga, MoneyDeclaration
 from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
 from countermand.saga.model.earlier_releases import queue_of_record
+from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line, in_plain_words, without_detail, without_json
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import CauseKind, ResidualStatus, SagaState
@@ -124,7 +125,8 @@ def facts_of(versions: Sequence[ClosedSaga], tools: Toolset, pseudonym: Callable
     saga = merged(versions)
 
     def failure(of: FailedPart, tool: str, step_no: int | None, message: str) -> Failure:
-        message = as_one_line(without_json(in_plain_words(message))).removeprefix(f"{tool}: ")
+        message = as_one_line(without_json(in_plain_words(message)))
+        message = message.removeprefix(f"{tool}: ").removeprefix(f"{ToolUnavailable.__name__}: ")
         steps = [step for step in saga.steps if step.tool == tool and step_no in {None, step.no}]
         cause = reason_of(_without_values(message, steps))
         return Failure(id=pseudonym(f"{of} {tool} {cause}")[:12], of=of, tool=tool, step_no=step_no, message=message)

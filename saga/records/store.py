@@ -156,6 +156,7 @@ class SagaRecordStore(ClosedSagaStore):
         )
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
+        await self.database.write(fact_rows.remove_orphans)
         old_revocations = delete(RevocationRow).where(RevocationRow.confirmed < self._expiry_cutoff())
         await self.database.write(lambda connection: connection.execute(old_revocations))
         await self.database.write(partial(claims.remove_erased_claims, self._expiry_cutoff()))

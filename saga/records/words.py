@@ -113,7 +113,7 @@ def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Sequenc
 def create(key: bytes, connection: Connection) -> None:
     """Create an empty index, unless there is one."""
     if read_key(connection) is None:
-        connection.execute(insert(WordIndexRow).values(next_leaf=0, key=key))
+        connection.execute(insert(WordIndexRow).values(next_leaf_of_0_7=0, key=key))
 
 
 def add(by_leaf: Mapping[int, set[int]], connection: Connection) -> None:

@@ -6,6 +6,7 @@ retry is an ordinary decision, with its entry in its saga's audit log.
 
 from collections.abc import Collection
 from functools import partial
+from typing import Literal
 
 from temporalio.client import Client
 
@@ -37,10 +38,10 @@ class FailingSaga(FrozenModel):
 
 
 class RetryResult(FrozenModel):
-    """What has come of one saga's retry. Unless it is ``settled``, one of those undos has still not succeeded."""
+    """What has come of one saga's retry. It was ``skipped`` if its undos have succeeded, or fail for another cause."""
 
     id: str
-    settled: bool
+    result: Literal["undone", "not_undone", "skipped"]
     outcome: str
 
 
@@ -62,7 +63,7 @@ async def retry_undos(
 
     async def retry(name: str) -> RetryResult:
         if (saga := failing.get(name)) is None:
-            return RetryResult(id=name, settled=True, outcome="not retried: no undo of it fails for this cause now")
+            return RetryResult(id=name, result="skipped", outcome="not retried: no undo of it fails for this cause now")
         return await _retry(client, saga, partial(ResidualDecision, choice=ResidualAction.RETRY, by=by, reason=reason))
 
     return await bounded_gather(retry, dict.fromkeys(sagas), limit=AT_ONCE)
@@ -84,8 +85,8 @@ async def _retry(client: Client, saga: FailingSaga, decision_for: partial[Residu
         try:
             result = await decide(client, saga.id, decision)
         except (NoSuchResidual, ResidualsUnresponsive) as error:
-            return RetryResult(id=saga.id, settled=False, outcome=str(error))
+            return RetryResult(id=saga.id, result="not_undone", outcome=str(error))
         outcome = outcome_of(decision, result)
         if not result.settled:
-            return RetryResult(id=saga.id, settled=False, outcome=outcome)
-    return RetryResult(id=saga.id, settled=True, outcome=outcome)
+            return RetryResult(id=saga.id, result="not_undone", outcome=outcome)
+    return RetryResult(id=saga.id, result="undone", outcome=outcome)

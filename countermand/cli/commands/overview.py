@@ -159,7 +159,7 @@ async def retry(
                     (stderr() if json_output else stdout()).print(line, soft_wrap=True)
     if json_output:
         print_json({"preview": sagas, "results": results})
-    return COMMITTED if all(result.settled for result in results) else NEEDS_ATTENTION
+    return NEEDS_ATTENTION if any(each.result == "not_undone" for each in results) else COMMITTED
 
 
 def _show_failing(sagas: list[FailingSaga], console: Console) -> None:

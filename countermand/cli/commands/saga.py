@@ -388,7 +388,8 @@ def _show_saga(detail: SagaDetail, tools: Toolset, described: Toolset, ending: s
     table = Table("step", "tool", "about", "returned", "outcome", "undo", "seconds", "money")
     for step in detail.steps:
         table.add_row(*_row(step, tools, described))
-    console.print(table)
+    if detail.steps:
+        console.print(table)
 
     _show_step_details(detail)
     waits = [*detail.lock_waits, *(f"{pending.key}: {pending}" for pending in detail.pending)]

@@ -29,11 +29,12 @@ const PAGES = [
   [/^\/batches\/(.+)$/, batch],
 ];
 
+// Each tab: its address, name and permission, the number on it, and a shorter name for phones.
 const NAVIGATION = [
   ["/chat", "Chat", "chat"],
   ["/sagas", "Orders", "view"],
   ["/approvals", "Approvals", "inspect", () => data.get("approvals")?.approvals?.length],
-  ["/residuals", "Needs attention", "inspect", undecided],
+  ["/residuals", "Needs attention", "inspect", undecided, "Attention"],
   ["/batches", "Batches", "inspect"],
 ];
 
@@ -100,7 +101,7 @@ function navigation(path) {
     h(
       "ul",
       null,
-      NAVIGATION.filter(([, , permission]) => may(permission)).map(([address, name, , waiting]) => {
+      NAVIGATION.filter(([, , permission]) => may(permission)).map(([address, name, , waiting, short]) => {
         const current = path.startsWith(address) || (["/", "/conversations"].includes(path) && address === "/chat");
         const number = waiting?.();
         return h(
@@ -109,7 +110,7 @@ function navigation(path) {
           h(
             "a",
             { href: address, "aria-current": current && "page" },
-            name,
+            short ? [h("span", { class: "wide" }, name), h("span", { class: "narrow" }, short)] : name,
             number > 0 && h("b", null, number, h("span", { class: "unseen" }, " waiting")),
           ),
         );

@@ -172,8 +172,8 @@ function lastFailure({ failure, cause: reason }) {
 }
 
 function atStake({ amounts: sums, has_unknown_amount: isUnknown }) {
-  const lines = (kind, words) => amounts(sums[kind]).map((amount) => h("small", { class: kind !== "held" && "owed" }, `${amount} ${words}`));
-  return [lines("owed", "still owed"), lines("in_doubt", "in doubt"), lines("held", "held"), isUnknown && h("small", null, "amount not known")];
+  const lines = (kind, words) => amounts(sums[kind]).map((amount) => h("small", { class: ["owed", "in_doubt"].includes(kind) && "owed" }, `${amount} ${words}`));
+  return [lines("owed", "still owed"), lines("in_doubt", "in doubt"), lines("held", "held"), lines("returned", "returned"), isUnknown && h("small", null, "amount not known")];
 }
 
 function row(line) {

@@ -7,6 +7,12 @@ import { h, icon } from "./dom.js";
 import { amounts, cause } from "./overview.js";
 import { count, sagaLink } from "./words.js";
 
+const RESULTS = {
+  undone: ["Undone", "good", "check"],
+  not_undone: ["Not undone", "bad", "alert"],
+  skipped: ["Not retried", "calm", "arrow"],
+};
+
 // The preview of one visit to this page, and what has come of each of its orders.
 let shown = {};
 
@@ -20,7 +26,7 @@ async function read() {
 }
 
 function remaining({ sagas, results }) {
-  return sagas.filter(({ id }) => !results.get(id)?.settled).map(({ id }) => id);
+  return sagas.filter(({ id }) => [undefined, "not_undone"].includes(results.get(id)?.result)).map(({ id }) => id);
 }
 
 async function run(event) {
@@ -69,13 +75,12 @@ export const retry = {
 };
 
 function progress({ sagas, results, isBusy }) {
-  const settled = [...results.values()].filter((result) => result.settled).length;
-  const failed = results.size - settled;
+  const [settled, failed, skipped] = Object.keys(RESULTS).map((kind) => [...results.values()].filter(({ result }) => result === kind).length);
   const part = (kind, number) => number > 0 && h("i", { class: kind, width: `${(100 * number) / sagas.length}%`, "data-key": kind });
-  const text = [`${settled} of ${count(sagas.length, "order")} done`, failed > 0 && `${failed} not`, isBusy && "keep this page open"];
+  const text = [`${settled} of ${count(sagas.length, "order")} undone`, failed > 0 && `${failed} not`, skipped > 0 && `${skipped} not retried`, isBusy && "keep this page open"];
   return (
     (isBusy || results.size > 0) && [
-      h("div", { class: "bar", "data-key": "bar" }, part("good", settled), part("bad", failed)),
+      h("div", { class: "bar", "data-key": "bar" }, part("good", settled), part("bad", failed), part("calm", skipped)),
       h("p", { class: "legend", role: "status", "data-key": "legend" }, text.filter(Boolean).join(", ")),
     ]
   );
@@ -100,14 +105,14 @@ function head() {
 
 function row({ id, user, summary, owed }) {
   const result = shown.results.get(id);
-  const [text, tone, sign] = result?.settled ? ["Done", "good", "check"] : ["Not undone", "bad", "alert"];
+  const [text, tone, sign] = RESULTS[result?.result] ?? [];
   return h(
     "tr",
     { "data-key": id },
     h("td", { class: "request" }, h("a", { href: sagaLink(id) }, summary || id), result && h("small", null, result.outcome)),
     h("td", { class: "who", title: user }, user),
     // What is owed after a retry depends on the undos that follow it.
-    h("td", null, !result?.settled && amounts(owed).join(", ")),
+    h("td", null, (!result || result.result === "not_undone") && amounts(owed).join(", ")),
     h("td", null, result && h("span", { class: ["badge", tone] }, icon(sign), text)),
   );
 }

@@ -96,7 +96,7 @@ function listedJob({ id, selection, requester, confirmed, sagas, progress: state
 }
 
 function inShort(selection) {
-  return selection.replace(/-[0-9a-f]{24}\b/, "");
+  return selection.replace(/-[0-9a-f]{24}\b/, "").replace(`, tenant ${app.me.tenant}`, "");
 }
 
 export const revocation = {

@@ -41,4 +41,4 @@ def upgrade() -> None:
         sa.Column("tenant", sa.String(64), nullable=False),
         sa.Column("confirmed", sa.BigInteger(), nullable=False, index=True),
     )
-    op.execute("UPDATE word_index SET next_leaf = 0")
+    op.add_column("word_index", sa.Column("next_version", sa.BigInteger(), nullable=False, server_default="0"))

@@ -130,7 +130,6 @@ class Morning:
             "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
         }
         result = await Commands(self.folder, environment).run(*arguments)
-        (self.folder / "commands.txt").open("a").write(f"$ {' '.join(arguments)}\n{result.err}{result.out}\n")
         return result.code, result.out
 
 
@@ -273,7 +272,7 @@ async def test_the_morning_after(morning: Morning, *, full: bool) -> None:  # no
     rows = [*csv.DictReader((await table.text()).splitlines())]
     keys = {row["saga"] for row in rows}
     (refund,) = [row for row in rows if row["call"].startswith("capture_payment")]
-    payment_id = refund["call"].split('"')[1] if '"' in refund["call"] else refund["call"].split("'")[1]
+    payment_id = refund["call"].split("'")[1]
     (owed,) = [each.amount_captured for each in (await world.state()).payments.payments if each.id == payment_id]
     assert (len(keys), rows[0]["owed"], rows[0]["returned"], "declined" in refund["failure"]) == (
         1,
@@ -288,7 +287,7 @@ async def test_the_morning_after(morning: Morning, *, full: bool) -> None:  # no
     await look(page, folder / "overview")
 
     # The command line has the same figures.
-    await morning.command("saga", "overview", "--tenant", morning.tenant)
+    assert dollars(owed) in (await morning.command("saga", "overview", "--tenant", morning.tenant))[1]
     overview = json.loads((await morning.command("saga", "overview", "--tenant", morning.tenant, "--json"))[1])
     assert {kind: amounts["usd"] for kind, amounts in overview["money"].items() if amounts} == sums
     listed = await morning.command("saga", "list", "--money", "owed", "--tenant", morning.tenant, "--json")
@@ -307,7 +306,7 @@ async def test_the_morning_after(morning: Morning, *, full: bool) -> None:  # no
     assert await world.ledger() == before
     await look(page, folder / "retry-preview")
     await page.get_by_role("button", name="again").click()
-    await expect(page.locator(f"{ROWS} .badge")).to_have_text(["Done"] * (night.stuck + night.revoked))
+    await expect(page.locator(f"{ROWS} .badge")).to_have_text(["Undone"] * (night.stuck + night.revoked))
     await look(page, folder / "retried")
     assert (await morning.ledger())["returned"] == of_january
 

@@ -259,7 +259,7 @@ async def test_the_figures_of_a_revocation_follow_the_decisions(page: Page, serv
     await page.get_by_role("button", name="Revoke this order").click()
     await served.world.fault("inventory.release", "decline")
     await page.get_by_role("button", name="Revoke 1 order").click()
-    await expect(page.locator(".figures")).to_have_text("Needs attention1")
+    await expect(page.locator(".figures")).to_have_text("Needs attention1Money returned85.00 USD")
 
     await served.world.clear_faults()
     await page.locator(".prospects a").click()

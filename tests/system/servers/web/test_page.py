@@ -371,7 +371,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
     await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     await expect(page.locator("[data-key=l2] .badge")).to_have_text("Rolled back")
-    await expect(page.get_by_text("Why lines failed")).to_be_visible()
+    await expect(page.get_by_text("Calls that failed")).to_be_visible()
     for width in (375, 1200):
         await page.set_viewport_size({"width": width, "height": 740})
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width

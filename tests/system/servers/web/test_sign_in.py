@@ -77,7 +77,7 @@ async def test_two_customers_order_at_once_and_see_only_their_own(
             await expect(page.locator(".orders tbody tr")).to_have_count(len(names))
             for name in names:
                 await expect(page.locator(".orders")).to_contain_text(f"{name}.example.dev")
-        await expect(grace.locator(".tile strong")).to_have_text(["0", "1", "0", "0", "1", "0", "0"])
+        await expect(grace.locator(".tile strong")).to_have_text(["0", "1", "1", "0"])
 
         await ada.get_by_role("button", name="Sign out").click()
         await expect(ada.locator(".login")).to_be_visible()
