@@ -252,7 +252,7 @@ def _divergence(run: Run, command: Command, difference: str, field: str | None =
 
 _ADDED = {"ended", "failed_calls", "must_show", "principal", "reason", "said", "started", "tenant"}
 _REMOVED = {"has_rolled_back_steps", "left"}
-"""The fields of records, entries, undos and handovers that have changed since 0.6. None is a key, or reaches a provider."""
+"""The fields of appends, undos and handovers that have changed since 0.6. None is a key, or reaches a provider."""
 
 
 def _differences(old: JsonValue, new: JsonValue, path: str = "") -> Iterator[tuple[str, JsonValue, JsonValue]]:
