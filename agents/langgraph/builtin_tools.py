@@ -22,6 +22,7 @@ from countermand.tools.builtin import run_script as sandboxed
 from countermand.tools.builtin import toolset
 
 run_script: SagaTool = declare_builtin(sandboxed.run_script)
+preview_revocation: SagaTool = declare_builtin(toolset.preview_revocation)
 revoke_transaction: SagaTool = declare_builtin(toolset.revoke_transaction)
 
 

@@ -317,6 +317,11 @@ def _default_summary(step: RecordedStep) -> str:
     return f"{as_title(step.tool)}: {_arguments_in_words(step)}".removesuffix(": ")
 
 
+def step_summary(step: RecordedStep, tools: Toolset) -> str:
+    """Name a call among those of other tools: by its tool's ``summary``, or else by its tool and its arguments."""
+    return masked(declared_summary(step, tools) or _default_summary(step))
+
+
 def call_in_words(step: RecordedStep, tools: Toolset) -> str:
     """Say what a call was about: by its tool's ``summary``, or else by its arguments."""
     return masked(declared_summary(step, tools) or _arguments_in_words(step))

@@ -10,8 +10,8 @@ PUBLIC = {
         read_only restorable AccessDenied TenantScope MessageRefused YesNoQuestion
     """,
     "countermand.agents": """
-        ModelPrice ModelUnavailable
-        TurnContext TurnMiddleware TurnResult plan_script_tool revoke_transaction run_script
+        ModelPrice ModelUnavailable RevocationPreview
+        TurnContext TurnMiddleware TurnResult plan_script_tool preview_revocation revoke_transaction run_script
     """,
     "countermand.cache": """
         Cipher ContextCache RedisConnection SessionFeed

@@ -28,6 +28,7 @@ from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, P
 from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
+from countermand.saga.records.search import step_summary
 from countermand.saga.recovery.revoking import NotRevocable, revocable, revocation
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.send import after_first_round
@@ -38,8 +39,10 @@ from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 _TURN = re.compile(r"^(?P<prefix>[^/]+/t)(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``. With ``keep_open``, that is its first turn."""
 
+_NOTHING_TO_CANCEL = "this conversation has no transaction that can be cancelled, or it is too old for that"
 
-# ``revoke_transaction``: undoes a saga that was committed earlier in the conversation.
+
+# ``revoke_transaction`` undoes a saga that has committed earlier in the conversation. ``preview_revocation`` names it.
 
 
 class RevokeTransaction(FrozenModel):
@@ -60,6 +63,50 @@ class RevokeTransactionResult(FrozenModel):
     left: tuple[Residual, ...]
 
 
+class RevocationPreview(FrozenModel):
+    """The result of ``preview_revocation``. It is read from the saga's steps, and no provider is asked.
+
+    Attributes:
+        saga_id: Pass it to ``revoke_transaction``, so that this saga is undone, and no other.
+        undoes: The effects that would be undone, in order, each by its tool's ``summary`` if that has one.
+        stays: The effects that can't be undone.
+    """
+
+    saga_id: str
+    undoes: tuple[str, ...]
+    stays: tuple[str, ...]
+
+
+async def _preview(call: StepContext, args: RevokeTransaction) -> RevocationPreview:
+    client = activity.client()
+    saga_id = await _find_saga(call, args)
+    state = await read_state(client, saga_id) if saga_id else None
+    if saga_id is None or state is None:
+        raise ToolRefused(_NOTHING_TO_CANCEL)
+    if state not in LASTING:
+        raise ToolRefused("that transaction was undone already, is still under way, or needs attention")
+
+    tools = await tools_for(client, saga_id)
+    effects: dict[EffectKind, list[str]] = {kind: [] for kind in EffectKind}
+    for step in await all_steps(client, saga_id):
+        if step.in_effect and step.tool != reserve_limit.name:
+            effects[tools.named(step.tool).effect].append(step_summary(step, tools))
+    undoes, stays = effects[EffectKind.COMPENSABLE], effects[EffectKind.IRREVERSIBLE]
+    if not undoes:
+        raise ToolRefused("that transaction did nothing that can be undone")
+    return RevocationPreview(saga_id=saga_id, undoes=tuple(undoes), stays=tuple(stays))
+
+
+preview_revocation = ToolSpec(
+    name="preview_revocation",
+    description="Name what revoke_transaction would undo, and what would stay. This changes nothing.",
+    effect=EffectKind.READ,
+    args=RevokeTransaction,
+    result=RevocationPreview,
+    forward=_preview,
+)
+
+
 async def _find_revocation(call: StepContext, args: RevokeTransaction) -> ProbeResult[RevokeTransactionResult]:
     """Probe ``revoke_transaction``: look for a revocation that this very step has started."""
     saga_id = await _find_saga(call, args)
@@ -73,7 +120,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> ProbeR
 async def _revoke(call: StepContext, args: RevokeTransaction) -> RevokeTransactionResult:
     saga_id = await _find_saga(call, args)
     if saga_id is None:
-        raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
+        raise ToolRefused(_NOTHING_TO_CANCEL)
     actor = f"customer:{call.principal.stored.user}" if call.principal.user else "user"
     try:
         report = await revoke(
@@ -205,6 +252,7 @@ _PLAN_SCRIPT_OF_0_4 = ToolDescriptor(
 """Release 0.4 recorded the start of a plan script as a step. A revocation needs the tool of every step."""
 
 BUILTIN = Toolset(
+    preview_revocation,
     revoke_transaction,
     reserve_limit,
     run_script,

@@ -44,7 +44,7 @@ def _on_the_path(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(installed)
 
 
-BUILTIN = {"revoke_transaction", "countermand_reserve_limit", "run_script"}
+BUILTIN = {"preview_revocation", "revoke_transaction", "countermand_reserve_limit", "run_script"}
 
 
 def test_the_default_is_the_demo_and_no_other_installed_package() -> None:
