@@ -31,10 +31,11 @@ async def test_a_request_is_revoked_before_its_order(saga_env: DemoEnv, customer
     await customer.say(BOTH)
     assert await in_effect(saga_env) == ["daily", "the shop is slow"]
 
-    assert "Your order stays" in (await customer.say("cancel my order")).text
+    assert "cancelled: backup schedule (daily); support ticket" in (await customer.say("cancel my order")).text
+    assert "Your order stays" in (await customer.say("yes")).text
     assert await saga_env.world.active_effects() == order
 
-    assert "Your order is cancelled" in (await customer.say("cancel my order")).text
+    assert "Your order is cancelled" in (await customer.say("cancel my order", confirmed=True)).text
     assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
 
 

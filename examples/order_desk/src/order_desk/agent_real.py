@@ -5,19 +5,20 @@
 from langchain.agents import create_agent
 
 from countermand import Countermand, Limit, Limits, Policy, abort_transaction
-from countermand.agents import TurnContext, TurnMiddleware, revoke_transaction
-from order_desk.agents import SAGA_RULES
+from countermand.agents import TurnContext, TurnMiddleware, preview_revocation, revoke_transaction
+from order_desk.agents import CONSENT_RULES, SAGA_RULES
+from order_desk.consent import ConsentMiddleware
 from order_desk.order_real import TOOLSET
 from order_desk.stub.model import StubModel
 
 _INSTRUCTIONS = f"""\
 You are the order desk of a company that sells hosted environments. Take the customer's order, ask for missing
-details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Place the order
-only after the customer has confirmed the quote.
+details (plan, region, e-mail, host name), and quote it with quote_order. Place the order only after the customer has
+confirmed the quote.
 To place an order: hold_order_payment, launch_environment, balance_instances once for each load balancer,
 read_host_name, route_host_name, await_load_balancer for each load balancer, capture_card_payment, mail_confirmation.
-When the customer cancels an order that was placed, call revoke_transaction.
-{SAGA_RULES}"""
+A host name that has records is in use: abort the order.
+{CONSENT_RULES}{SAGA_RULES}"""
 
 _READS = ("quote_order", "read_host_name", "await_load_balancer")
 _ORDER = (
@@ -31,7 +32,7 @@ _ORDER = (
 
 POLICY = Policy(
     all_or_none=(_ORDER,),
-    # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
+    # A quote has at most 10 load balancers.
     limits=Limits(tools={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)}),
     approvals={"hold_order_payment": "above 100000"},
 )
@@ -41,9 +42,9 @@ _TOOLS = [tool for tool in TOOLSET.declared if tool.name in {*_READS, *_ORDER}]
 
 clerk = create_agent(
     StubModel(),
-    [*_TOOLS, revoke_transaction, abort_transaction],
+    [*_TOOLS, preview_revocation, revoke_transaction, abort_transaction],
     system_prompt=_INSTRUCTIONS,
-    middleware=[TurnMiddleware()],
+    middleware=[ConsentMiddleware(_ORDER), TurnMiddleware()],
     context_schema=TurnContext,
     name="order",
 )

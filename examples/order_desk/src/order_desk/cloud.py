@@ -19,7 +19,7 @@ from countermand import (
 from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
-from order_desk.inventory import find_quote, quote_total
+from order_desk.inventory import Quote, find_quote, quote_total
 from order_desk.world.models import cloud as wire
 from order_desk.world.models.common import Page, UndoResponse
 
@@ -153,6 +153,11 @@ async def find_load_balancer(load_balancer_id: str, account: str | None) -> Load
     """Read a load balancer of an account by its id."""
     balancer = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)
     return _load_balancer(balancer)
+
+
+async def find_quote_of_cluster(cluster_id: str) -> Quote:
+    """Read the quote for which a cluster was provisioned."""
+    return await find_quote((await client.read("cloud.get_cluster", wire.Cluster, id=cluster_id)).reference)
 
 
 async def _when_ready(made: Cluster) -> Cluster:

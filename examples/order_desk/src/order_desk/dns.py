@@ -1,5 +1,6 @@
 """DNS tools: routes from host names to load balancers."""
 
+import hashlib
 from typing import Annotated, Literal
 
 from langchain_core.tools import tool
@@ -16,7 +17,7 @@ from countermand import (
 )
 from countermand.tools import ListedEffect
 from order_desk import client
-from order_desk.cloud import find_load_balancer
+from order_desk.cloud import find_load_balancer, find_quote_of_cluster
 from order_desk.fields import HostName, Identifier
 from order_desk.world.models import dns as wire
 from order_desk.world.models.cloud import LoadBalancer
@@ -118,13 +119,27 @@ async def register_domain_route(
     idempotency_key: str,
     call: StepContext,
 ) -> DomainRoute:
-    """Route a host name to load balancers."""
+    """Route a host name to load balancers. It is refused if another customer has that name."""
     account = client.account_of(call)
     balancers = [await find_load_balancer(balancer_id, account) for balancer_id in load_balancer_ids]
-    # Not the current version: a retry would read a different one, and reuse the key with different arguments.
-    request = wire.Register(name=hostname, values=[balancer.address for balancer in balancers], expected_version="any")
+    request = wire.Register(
+        name=hostname,
+        values=[balancer.address for balancer in balancers],
+        # Not the current version: a retry would read a different one, and reuse the key with different arguments.
+        expected_version="any",
+        owner=await _customer_of(call, balancers[0].cluster_id) if account else "",
+    )
     made = await client.execute("dns.register", wire.Registered, request, key=idempotency_key, account=account)
     return _route(made)
+
+
+async def _customer_of(call: StepContext, cluster_id: str) -> str:
+    """The owner of an order's host name, in all conversations. The provider lets no other replace its record.
+
+    The order's e-mail address is not enough, as anyone can type it. Nor is the user, who may run a batch for many.
+    """
+    email = (await find_quote_of_cluster(cluster_id)).order.email.lower()
+    return hashlib.sha256(repr((call.principal.tenant, call.principal.user, email)).encode()).hexdigest()
 
 
 def _route(written: wire.Registered) -> DomainRoute:

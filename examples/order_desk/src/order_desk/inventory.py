@@ -34,6 +34,11 @@ class QuoteOrder(FrozenModel):
     load_balancers: int = Field(default=1, ge=1, le=10, description="Number of load balancers.")
     quantity: int = Field(default=1, ge=1, le=100, description="Number of machines in the environment.")
 
+    def summary(self) -> str:
+        """Such as "1 small in eu-west with 2 load balancers"."""
+        balancers = "1 load balancer" if self.load_balancers == 1 else f"{self.load_balancers} load balancers"
+        return f"{self.quantity} {self.plan} in {self.region} with {balancers}"
+
 
 class QuoteLine(FrozenModel):
     """One line of a quote."""

@@ -1,100 +1,62 @@
-"""Compares an order with the quote that its customer has confirmed.
+"""Compares each step of an order with the quote that its customer has accepted.
 
-The policy's ``all_or_none`` compares only the names of tools. One load balancer instead of two would satisfy it.
+The policy's ``all_or_none`` compares only the names of tools: one load balancer instead of two would satisfy it. And
+``wrap(check=...)`` runs after the confirmation e-mail, which can't be undone.
 """
 
 import json
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, override
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, cast
 
-from langchain.agents.middleware import AgentMiddleware
-from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolCall, ToolMessage
-from langgraph.prebuilt.tool_node import ToolCallRequest
+from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage
 
 from order_desk.inventory import Quote
-from order_desk.stub.words import confirms
+from order_desk.turns import split_at_last_message
 
-_FINAL_STEPS = {"capture_payment", "send_confirmation"}
-
-
-class QuoteCheckMiddleware(AgentMiddleware[Any, Any, Any]):
-    """Refuses to charge for an order, or to confirm it, if it differs from its quote. The saga then rolls back.
-
-    ``wrap(check=...)`` would come too late: it runs after the confirmation, which can't be undone.
-    """
-
-    @override
-    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Any]) -> Any:
-        return _refusal_of(request) or handler(request)
-
-    @override
-    async def awrap_tool_call(
-        self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[Any]]
-    ) -> Any:
-        return _refusal_of(request) or await handler(request)
+# These two name the tools and arguments of both desks: ``agents`` and ``agent_real``.
+_ONCE_PER_BALANCER = {"create_load_balancer", "balance_instances"}
+_RESULT_FIELDS = {
+    "cluster_id": "cluster_id",
+    "load_balancer_ids": "load_balancer_id",
+    "payment_id": "payment_id",
+    "instance_ids": "instance_ids",
+    "targets": "target",
+}
+"""By argument, the field of earlier results that it passes on. The policy would also allow an earlier order's ids."""
 
 
-def has_confirmed_quote(messages: Sequence[AnyMessage]) -> bool:
-    """Whether the customer's last message is a plain yes, and the last quote came before it."""
-    earlier, turn = split_at_last_message(messages)
-    is_yes = bool(turn) and confirms(turn[0].text)
-    return is_yes and bool(_quotes_in(earlier)) and not _quotes_in(turn)
-
-
-def _refusal_of(request: ToolCallRequest) -> ToolMessage | None:
-    call = request.tool_call
-    difference = _difference_from_quote(request.state["messages"], call) if call["name"] in _FINAL_STEPS else None
-    if difference is None:
-        return None
-    return ToolMessage(f"not run: {difference}", name=call["name"], tool_call_id=call["id"], status="error")
-
-
-def _difference_from_quote(messages: Sequence[AnyMessage], next_call: ToolCall) -> str | None:
-    """Say how the calls of this turn differ from the last quote; None if they don't."""
-    quotes = _quotes_in(messages)
-    if not quotes:
-        return "the conversation has no quote to compare the order with"
-    quote = quotes[-1]
+def difference_from_quote(
+    call: ToolCall, quote: Quote, steps: Sequence[str], messages: Sequence[BaseMessage]
+) -> str | None:
+    """Say why a call is not the next of the ``steps`` that deliver a quote; None if it is."""
     _, turn = split_at_last_message(messages)
-    made = _successful_calls(turn)
+    place, answer = [(place, message) for place, message in enumerate(turn) if isinstance(message, AIMessage)][-1]
+    done = [one for one in turn[:place] if isinstance(one, ToolMessage) and one.name in steps and one.status != "error"]
+    made = Counter(result.name for result in done)
+    wanted = {step: quote.order.load_balancers if step in _ONCE_PER_BALANCER else 1 for step in steps}
 
-    if any(call["args"].get("quote_id", quote.quote_id) != quote.quote_id for call in [*made, next_call]):
-        return f"a step is for another quote than {quote.quote_id}"
-    ordered = {
-        "reserve_stock": 1,
-        "provision_cluster": 1,
-        "create_load_balancer": quote.order.load_balancers,
-        "register_domain_route": 1,
-    }
-    for tool, wanted in ordered.items():
-        count = sum(call["name"] == tool for call in made)
-        if count != wanted:
-            return f"the quote needs {wanted} of {tool}, and the order has {count}"
-
-    route = next(call["args"] for call in made if call["name"] == "register_domain_route")
-    if route["hostname"].lower() != quote.order.hostname:
-        return f"the quote is for {quote.order.hostname}, and the route for {route['hostname']}"
-    if len(set(route["load_balancer_ids"])) != quote.order.load_balancers:
-        return "the route leaves out a load balancer"
-    return None
+    tool = call["name"]
+    if missing := [step for step in steps[: steps.index(tool)] if made[step] < wanted[step]]:
+        return f"the quote needs {wanted[missing[0]]} of {missing[0]} first, and the order has {made[missing[0]]}"
+    # The calls of one message run in parallel.
+    if made[tool] + sum(other["name"] == tool for other in answer.tool_calls) > wanted[tool]:
+        return f"the quote needs {wanted[tool]} of {tool}, and the order has {made[tool]}"
+    return _wrong_argument(call["args"], quote, [json.loads(result.text) for result in done])
 
 
-def split_at_last_message(messages: Sequence[AnyMessage]) -> tuple[Sequence[AnyMessage], Sequence[AnyMessage]]:
-    """Return the messages before the customer's last one, and the messages from that one on."""
-    start = max((place for place, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
-    return messages[:start], messages[start:]
+def _wrong_argument(args: dict[str, Any], quote: Quote, results: Sequence[dict[str, Any]]) -> str | None:
+    for name, quoted in (("quote_id", quote.quote_id), ("hostname", quote.order.hostname)):
+        if name in args and str(args[name]).lower() != quoted.lower():
+            return f"the customer has accepted the {name} {quoted}"
+    for name, field in _RESULT_FIELDS.items():
+        returned = {value for result in results if field in result for value in _values(result[field])}
+        if name in args and _values(args[name]) != returned:
+            return f"{name} must be exactly what this order's steps have returned: {', '.join(sorted(returned))}"
+    # Route 53 does not know whose records it has.
+    return f"the host name {quote.order.hostname} is in use" if args.get("replaces") else None
 
 
-def _results_in(messages: Sequence[AnyMessage]) -> list[ToolMessage]:
-    return [message for message in messages if isinstance(message, ToolMessage) and message.status == "success"]
-
-
-def _quotes_in(messages: Sequence[AnyMessage]) -> list[Quote]:
-    quoted = [result for result in _results_in(messages) if result.name == "quote_order"]
-    return [Quote.model_validate(json.loads(result.text)) for result in quoted]
-
-
-def _successful_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
-    succeeded = {result.tool_call_id for result in _results_in(messages)}
-    answers = [message for message in messages if isinstance(message, AIMessage)]
-    return [call for answer in answers for call in answer.tool_calls if call["id"] in succeeded]
+def _values(given: object) -> set[str]:
+    listed = cast("list[object]", given) if isinstance(given, list) else [given]
+    return {json.dumps(value, sort_keys=True) for value in listed}

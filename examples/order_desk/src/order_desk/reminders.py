@@ -10,23 +10,17 @@ Small models often announce their next step instead of taking it. The saga would
 Neither the premature answer nor the reminder stays in the conversation: a model that reads them later imitates them.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, cast, override
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ModelRequest, ModelResponse
-from langchain_core.callbacks import CallbackManager
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
-from langchain_core.runnables import ensure_config, patch_config
-from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tools import BaseTool
-from langgraph.constants import TAG_NOSTREAM
 
 from countermand import abort_transaction
-from countermand.agents import TurnContext
 from order_desk.handoffs import HANDOFF_DESTINATION, HANDOFF_TOOLS
-from order_desk.order_check import split_at_last_message
+from order_desk.turns import hidden_from_stream, split_at_last_message
 
 _Request = ModelRequest[Any]
 _Response = ModelResponse[Any]
@@ -46,11 +40,11 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
 
     Args:
         steps: The tools that an order needs, in order.
-        is_confirmed: Gets the conversation, and returns whether the customer has confirmed the order. Otherwise an
-            answer such as "Shall I charge your card?" is left alone. ``TurnContext.confirmed`` counts too.
+        is_confirmed: Gets the conversation and the runtime context, and returns whether the customer has confirmed the
+            order. Otherwise an answer such as "Shall I charge your card?" is left alone.
     """
 
-    def __init__(self, steps: Sequence[str], *, is_confirmed: Callable[[Sequence[AnyMessage]], bool]) -> None:
+    def __init__(self, steps: Sequence[str], *, is_confirmed: Callable[[Sequence[AnyMessage], object], bool]) -> None:
         self._steps = steps
         self._is_confirmed = is_confirmed
 
@@ -59,7 +53,7 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
         attempts = self._attempts_for(request)
         if attempts is None:
             return handler(request)
-        with _hidden_from_stream():
+        with hidden_from_stream():
             response = handler(request)
             while retry := attempts.retry_after(response):
                 response = handler(retry)
@@ -72,7 +66,7 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
         attempts = self._attempts_for(request)
         if attempts is None:
             return await handler(request)
-        with _hidden_from_stream():
+        with hidden_from_stream():
             response = await handler(request)
             while retry := attempts.retry_after(response):
                 response = await handler(retry)
@@ -83,12 +77,7 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
         messages: list[AnyMessage] = request.state["messages"]
         missing = _missing_step(messages, self._steps)
         reminder = _reminder_of(missing, request) if missing else None
-        if reminder is None:
-            return None
-
-        context: object = request.runtime.context
-        is_confirmed_in_advance = isinstance(context, TurnContext) and context.confirmed
-        if not (is_confirmed_in_advance or self._is_confirmed(messages)):
+        if reminder is None or not self._is_confirmed(messages, request.runtime.context):
             return None
         allowed = _MAX_REMINDERS - _reminders_since_progress(messages, self._steps)
         return _ModelAttempts(request, reminder, allowed) if allowed > 0 else None
@@ -171,16 +160,3 @@ def _reminders_since_progress(messages: Sequence[AnyMessage], steps: Collection[
             break
         reminders += message.response_metadata.get(_REMINDERS, 0)
     return reminders
-
-
-@contextmanager
-def _hidden_from_stream() -> Generator[None]:
-    """Keep the body's model calls out of the ``messages`` stream. LangGraph sends the answer that the node returns."""
-    config = ensure_config()
-    # The callbacks carry the tag, because a model that is bound with tags of its own replaces those of the config.
-    callbacks = CallbackManager.configure(config.get("callbacks"), inheritable_tags=[TAG_NOSTREAM])
-    token = var_child_runnable_config.set(patch_config(config, callbacks=callbacks))
-    try:
-        yield
-    finally:
-        var_child_runnable_config.reset(token)

@@ -89,7 +89,9 @@ class WorldSimulator:
         "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
         "a small environment in us-east for grace@example.com at grace.example.dev",
     )
-    replies: Mapping[str, str] = field(default_factory=lambda: {"quote_order": "Yes, place it"})
+    replies: Mapping[str, str] = field(
+        default_factory=lambda: {"quote_order": "Yes, place it", "preview_revocation": "Yes, cancel it"}
+    )
     _tls: SSLContext = field(default_factory=httpx2.create_ssl_context)
     _held: dict[str, AsyncExitStack] = field(default_factory=dict[str, AsyncExitStack])
 

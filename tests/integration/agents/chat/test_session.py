@@ -95,7 +95,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: DemoE
     again = await talk.say("cancel the order I just placed")
 
     assert result.saga.state is SagaState.COMMITTED
-    assert "send_confirmation" in result.text
+    assert "confirmation e-mail" in result.text
     assert "no transaction" in again.text
     assert await active_kinds(saga_env) == ["message"]
 

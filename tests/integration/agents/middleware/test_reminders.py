@@ -55,7 +55,7 @@ class Shop(Desk):
         self.pay = pay
 
     def clerk(self, *steps: ScriptStep, is_confirmed: bool = True, **options: Any) -> Any:
-        middleware = [ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=lambda _: is_confirmed)]
+        middleware = [ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=lambda *_: is_confirmed)]
         tools = [self.book, self.pay, abort_transaction]
         return create_agent(Sequential(steps=steps), tools, middleware=middleware, **options)
 
@@ -87,7 +87,10 @@ def test_a_reminder_names_the_handoff_to_the_agent_with_the_missing_tool(sagas: 
     for name, own in tools.items():
         graph.add_node(
             create_agent(
-                model, own, name=name, middleware=[ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=bool)]
+                model,
+                own,
+                name=name,
+                middleware=[ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=lambda *_: True)],
             )
         )
         graph.add_conditional_edges(name, next_agent)

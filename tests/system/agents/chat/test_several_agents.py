@@ -117,7 +117,7 @@ async def test_a_model_that_corrects_its_mistake_places_exactly_one_order(saga_e
 async def test_a_model_that_charges_twice_charges_once_and_is_undone(saga_env: DemoEnv, graph: ChatGraph) -> None:
     result = await saga_env.chat(model="stub:twice", graph=graph).say(TEXT, confirmed=True)
 
-    assert "it would exceed a limit" in result.text
+    assert ("not completed" if graph is desk else "it would exceed a limit") in result.text
     assert (await saga_env.world.operations()).count("payments.authorize") == 1
     assert await saga_env.world.active_effects() == []
 

@@ -211,3 +211,23 @@ async def test_a_model_that_stops_halfway_is_reminded(
 
     assert (stops, provider.rejections) == ([], [])
     assert await active_kinds(saga_env) == WHOLE_ORDER
+
+
+@pytest.mark.parametrize("api", HOSTED)
+async def test_a_conversation_goes_on_after_the_graph_has_added_its_question(
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, api: str
+) -> None:
+    class Brief(StubModel):
+        @override
+        def answer(self, messages: list[BaseMessage]) -> AIMessage:
+            return AIMessage("Here you are.") if messages[-1].name == "quote_order" else super().answer(messages)
+
+    async with serve_provider(Brief()) as provider:
+        use_provider(provider, monkeypatch)
+        talk = saga_env.chat(model=model_at(api, provider), graph=demo.desk)
+        quoted = await talk.say(order("first"))
+        await talk.say("yes")
+
+    assert quoted.text.startswith("Here you are.\n\n1 small in eu-west")
+    assert provider.rejections == []
+    assert await active_kinds(saga_env) == WHOLE_ORDER

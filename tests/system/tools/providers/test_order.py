@@ -70,6 +70,19 @@ async def test_the_agent_places_the_order(saga_env: DemoEnv) -> None:
     assert await in_effect(saga_env) == sorted([*PLACED, ("smtp", "message")])
 
 
+async def test_the_agent_neither_takes_a_host_name_nor_cancels_unasked(saga_env: DemoEnv) -> None:
+    ada, eve = saga_env.chat(graph=desk), saga_env.chat(graph=desk)
+    await ada.say(ORDER, confirmed=True)
+    placed = await saga_env.world.active_effects()
+
+    refused = await eve.say(ORDER.replace("ada@", "eve@"), confirmed=True)
+    preview = await ada.say("cancel my order")
+
+    assert "ada.example.dev is in use" in refused.text
+    assert "ada.example.dev" in preview.text
+    assert await saga_env.world.active_effects() == placed
+
+
 async def test_a_rejected_mail_rolls_the_order_back(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("smtp.send", "http_503")
     result = await (await saga_env.start_turn(ORDER, graph=desk)).result()

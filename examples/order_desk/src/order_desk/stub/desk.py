@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import JsonValue
 
+from order_desk.consent import Offer, accepted_offer, open_offer
 from order_desk.inventory import Quote
 from order_desk.stub.after_sales import requests_in
 from order_desk.stub.details import Details, extract_details
@@ -16,7 +17,7 @@ from order_desk.stub.words import (
     asks_for_dns,
     asks_for_mail,
     bare_number,
-    confirms,
+    cancels_placed_order,
     drops_order,
     forbids_ordering,
 )
@@ -25,7 +26,8 @@ Args = dict[str, JsonValue]
 Call = tuple[str, Args]
 Result = dict[str, JsonValue]
 
-_LAST_STEPS = frozenset({"send_confirmation", "mail_confirmation"})
+_FIRST_STEPS = frozenset({"reserve_stock", "hold_order_payment"})
+LAST_STEPS = frozenset({"send_confirmation", "mail_confirmation"})
 
 
 @dataclass(frozen=True)
@@ -46,10 +48,12 @@ class Desk:
         text: The customer's last message.
         details: The order details in that message.
         about_order: Whether that message is about an order.
-        accepts_quote: Whether that message accepts the quote and says nothing else.
+        cancels: Whether that message cancels an order that was placed.
+        asked: The quote or the preview that was open when that message came.
+        accepted: The same, if that message is a yes to it.
         draft: The current order; None if there is none.
-        quote: The quote of the current order; None if a later message changed the order.
-        quoted: Whether the current order has been quoted.
+        quote: The last quote of the current order.
+        was_quoted: Whether the current order had a quote before this turn.
         changed: Fields that changed since the customer first gave them; they need a new confirmation.
         placed: Whether an order was placed earlier in the conversation.
         cluster_id: The cluster of the last order, unless that was cancelled.
@@ -68,10 +72,12 @@ class Desk:
     text: str = ""
     details: Details = field(default_factory=Details)
     about_order: bool = False
-    accepts_quote: bool = False
+    cancels: bool = False
+    asked: Offer | None = None
+    accepted: Offer | None = None
     draft: Draft | None = None
     quote: Quote | None = None
-    quoted: bool = False
+    was_quoted: bool = False
     changed: set[str] = field(default_factory=set)
     placed: bool = False
     cluster_id: JsonValue = None
@@ -87,7 +93,7 @@ class Desk:
     @property
     def has_placed(self) -> bool:
         """Whether the last step of an order has run in this turn."""
-        return bool(self.results.keys() & _LAST_STEPS)
+        return bool(self.results.keys() & LAST_STEPS)
 
     @property
     def has_cancelled(self) -> bool:
@@ -103,8 +109,7 @@ class Desk:
 
     def drop_order(self) -> None:
         """Forget the current order."""
-        self.draft, self.quote, self.quoted, self.changed = None, None, False, set()
-        self.skipped = False
+        self.draft, self.quote, self.changed, self.skipped = None, None, set(), False
 
     def end_turn(self) -> None:
         """Note what the last turn has placed or cancelled."""
@@ -128,10 +133,8 @@ class Desk:
         # Some calls of one message can succeed while others fail: keep the error until the next message.
         self.error = ""
         self.called |= {call["name"] for call in message.tool_calls}
-        ended = self.has_placed or self.has_cancelled or notice_of(message) == "rollback"
-        self.outcome = message.text if ended else self.outcome
-        if notice_of(message) == "rollback":
-            self.quote, self.results = None, {}
+        if self.called & _FIRST_STEPS or self.has_cancelled:
+            self.outcome = message.text
         # A later notice is appended to the reply before it.
         for paragraph in message.text.split("\n\n"):
             if paragraph.startswith("An earlier request was withdrawn"):
@@ -141,26 +144,27 @@ class Desk:
         """Process the customer's message that starts a turn."""
         self.end_turn()
         self.text, self.details, self.called, self.error = text, extract_details(text), set(), ""
+        # While there is a new order, "cancel that" means the new one.
+        self.cancels = cancels_placed_order(text, placed=self.placed and self.draft is None)
         if drops_order(text):
             self.drop_order()
         self.about_order = self._is_about_order()
         if self.about_order:
             self._update_draft()
-        self.accepts_quote = self.quote is not None and confirms(self.details.remainder)
+        self.was_quoted = self.quote is not None
 
     def _is_about_order(self) -> bool:
         """Whether the message has details of an order, or is the number that the desk asked for."""
         if forbids_ordering(self.text) or asks_for_dns(self.text) or asks_for_mail(self.text) or requests_in(self.text):
             return False
         if self.details.unknown_words:
-            # One detail may be there by chance, as in "a large pizza", unless the desk has asked for it.
-            given = self.details.values.keys() & REQUIRED
-            return len(given) > 1 or (self.draft is not None and not given <= self.draft.values().keys())
+            # One detail may be there by chance, as in "a large pizza", unless an order is under way.
+            return len(self.details.values.keys() & REQUIRED) > (0 if self.draft else 1)
         asked = self.draft is not None and bool(self.draft.unclear)
         return bool(self.details) or (asked and bare_number(self.details.remainder) is not None)
 
     def _update_draft(self) -> None:
-        if self.quoted and self.details.values.keys() >= REQUIRED:
+        if self.quote and self.details.values.keys() >= REQUIRED:
             # A complete order after a quote is a new order, not a correction.
             self.drop_order()
         self.skipped |= bool(self.details.unknown_words)
@@ -168,22 +172,12 @@ class Desk:
         self.draft = (before or Draft()).updated(self.text, self.details)
         if before:
             self.changed |= self.draft.changed_from(before)
-        if self.quote is not None and (self.details.conflicting or not _same(self.draft, self.quote)):
-            self.quote = None
-
-
-def _same(draft: Draft, quote: Quote) -> bool:
-    return not (draft.missing() or draft.problems()) and draft.order() == quote.order
-
-
-def notice_of(message: BaseMessage) -> str | None:
-    """The kind of a message that Countermand wrote; None if the customer or the model wrote it."""
-    return message.additional_kwargs.get("countermand_notice")
 
 
 def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str]) -> Desk:
     """Rebuild the state from all messages of the conversation."""
     desk = Desk(offered=offered, last=messages[-1] if messages else None)
+    desk.asked, desk.accepted = open_offer(messages), accepted_offer(messages, in_advance=False)
     for message in messages:
         match message:
             case SystemMessage():
@@ -198,7 +192,7 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
                 result: Result = json.loads(message.text)
                 desk.results.setdefault(message.name or "", []).append(result)
                 if message.name == "quote_order":
-                    desk.quote, desk.quoted = Quote.model_validate(result), True
+                    desk.quote = Quote.model_validate(result)
             case AIMessage():
                 desk.note_reply(message)
             case _:

@@ -7,7 +7,8 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple, get_args
 
-from order_desk.inventory import Plan, Region
+from order_desk.consent import says_yes
+from order_desk.inventory import Plan, Quote, Region
 from order_desk.stub.words import (
     ANY_NUMBER,
     NUMBER,
@@ -16,7 +17,6 @@ from order_desk.stub.words import (
     number,
     pattern,
     vocabulary,
-    without_confirmations,
 )
 
 PLANS: tuple[str, ...] = get_args(Plan)
@@ -201,7 +201,8 @@ def _resolved(message: str, mentions: dict[str, list[_Mention]], unnamed: str, r
 
 def _unknown_words(unnamed: str) -> tuple[str, ...]:
     """The words outside the desk's vocabulary, in a message without its names, regions and plans."""
-    words = _WORD.findall(without_confirmations(ANY_NUMBER.sub(" ", _NOUN.sub(" ", _PHRASES.sub(" ", unnamed)))))
+    clauses = re.split(r"[.,;!]", ANY_NUMBER.sub(" ", _NOUN.sub(" ", _PHRASES.sub(" ", unnamed))))
+    words = _WORD.findall(" ".join(clause for clause in clauses if not says_yes(clause, Quote)))
     plain = {word: re.sub(_MARK, "", word.lower()) for word in words}
     return tuple(word for word, own in plain.items() if own not in _VOCABULARY and not own.isdecimal())
 

@@ -9,9 +9,11 @@ from collections.abc import Mapping
 from langchain_core.messages import ToolMessage
 
 from countermand import Money
+from countermand.agents import RevocationPreview
+from order_desk.consent import question, says_yes
 from order_desk.inventory import Quote
 from order_desk.stub.after_sales import requests_in
-from order_desk.stub.desk import Args, Desk, Reply, Result
+from order_desk.stub.desk import LAST_STEPS, Args, Desk, Reply, Result
 from order_desk.stub.details import PLANS, REGIONS, Value
 from order_desk.stub.order_steps import has_effects, ready_steps, steps_of
 from order_desk.stub.orders import Draft
@@ -19,8 +21,6 @@ from order_desk.stub.words import (
     asks_for_dns,
     asks_for_mail,
     asks_price,
-    cancels_placed_order,
-    confirms,
     declines,
     drops_order,
     question_in,
@@ -47,6 +47,8 @@ _ANSWERS = {
     "rollback": "If a step of an order fails, the steps before it are undone in reverse order. To see it, switch on "
     "the DNS fault on the page, or type `/fault dns` in the terminal. Then place an order.",
 }
+
+_OTHER_ORDERS = "Orders from other chats are under Orders on the web page (`make web`), and in `countermand saga list`."
 
 _AFTER_SALES = {
     "schedule_backups": "Your environment is now backed up {frequency}.",
@@ -101,7 +103,8 @@ def _after_refusal(desk: Desk) -> Reply:
     reason = desk.error.partition("\n\n")[0]
     if desk.called & {*steps_of(desk), *_AFTER_SALES}:
         return _abort(reason)
-    return Reply(f"Sorry, that didn't work: {reason}")
+    without_tool = re.sub(r"^\w+_\w+: ", "", reason)
+    return Reply(f"Sorry, that didn't work: {without_tool}")
 
 
 def _abort(reason: str) -> Reply:
@@ -110,33 +113,47 @@ def _abort(reason: str) -> Reply:
 
 def listen(desk: Desk) -> Reply:
     """Reply to the customer's last message."""
-    if cancels_placed_order(desk.text, placed=desk.placed and desk.draft is None):
-        return _call(
-            desk, "revoke_transaction", {}, unavailable="Sorry, I can't cancel an order that has already been placed."
-        )
-    if desk.accepts_quote and desk.quote is not None:
-        return _place(desk, desk.quote)
+    if isinstance(desk.accepted, Quote):
+        return _place(desk, desk.accepted)
+    if desk.accepted:
+        return _revoke(desk, desk.accepted)
+    if desk.cancels:
+        tool = "preview_revocation" if "preview_revocation" in desk.offered else "revoke_transaction"
+        return _call(desk, tool, {}, unavailable="Sorry, I can't cancel an order that has already been placed.")
     if desk.about_order and desk.details.conflicting:
         return Reply(_ask_which(desk.details.conflicting))
-    if desk.draft and desk.quote is None and (desk.about_order or confirms(desk.text) or retries(desk.text)):
+    if desk.draft and (desk.about_order or says_yes(desk.text, Quote) or retries(desk.text)):
         return quote(desk)
-    if desk.quote is not None and declines(desk.text):
-        return Reply(
-            "No problem, nothing has been placed. Tell me what to change, or say yes to place the order as quoted."
-        )
-    return Reply(_answer(desk) + _order_status(desk))
+    return Reply(_answer(desk))
 
 
 def _answer(desk: Desk) -> str:
-    """The answer to a message that changes no order."""
-    question = question_in(desk.text)
-    if question == "status":
-        return (
-            f"The last I know of your order:\n{desk.outcome}"
-            if desk.outcome
-            else "You have not placed an order with this stub model."
-        )
-    return _ANSWERS[question] if question else _INTRODUCTION
+    """The answer to a message that changes no order. It leaves an offer open only if it has understood the message."""
+    answer = _answer_to_question(desk)
+    if isinstance(desk.asked, RevocationPreview):
+        return f'{answer} Nothing was cancelled. To see the question again, say "cancel my last order".'.lstrip()
+    if drops_order(desk.text):
+        earlier = 'To cancel the order you placed earlier, say "cancel my last order".' if desk.placed else ""
+        return f"You have no open order, and nothing new was placed. {earlier or _OTHER_ORDERS}"
+    if desk.asked:
+        if not declines(desk.text) and (answer or not desk.details.unknown_words):
+            return f"{answer or 'Nothing is placed without a plain yes.'}\n\n{question(desk.asked)}"
+        opening = "No problem" if declines(desk.text) else "As a stub model, I did not understand that"
+        return f'{opening}. Nothing was placed. Tell me what to change, or say "again" for a new quote.'
+    missing = desk.draft.missing() if desk.draft else []
+    if desk.outcome and not (answer or missing or desk.details.unknown_words):
+        return "All right. Tell me if you would like a new quote."
+    return (answer or _INTRODUCTION) + (f" For your current order, I still need {_joined(missing)}." if missing else "")
+
+
+def _answer_to_question(desk: Desk) -> str:
+    """Empty if the message asks nothing that the desk knows."""
+    topic = question_in(desk.text)
+    if topic != "status":
+        return _ANSWERS[topic] if topic else ""
+    if desk.outcome:
+        return f"The last I know of your order:\n{desk.outcome}"
+    return f"As a stub model, I know only this chat, in which nothing was ordered. {_OTHER_ORDERS}"
 
 
 def _ask_which(conflicting: Mapping[str, tuple[Value, ...]]) -> str:
@@ -145,20 +162,6 @@ def _ask_which(conflicting: Mapping[str, tuple[Value, ...]]) -> str:
         "Which one would you like?" if len(conflicting) == 1 else "Please start with all details of the first one."
     )
     return f"You gave more than one value for {fields}. I take one order at a time. {question}"
-
-
-def _order_status(desk: Desk) -> str:
-    """The status of the customer's current order, if any."""
-    if desk.quote is not None:
-        return (
-            f" Your quote is open: {_summary(desk.quote)} for {desk.quote.total}. Nothing is placed until you say yes."
-        )
-    if desk.draft and (missing := desk.draft.missing()):
-        return f" For your current order, I still need {_joined(missing)}."
-    if drops_order(desk.text):
-        placed = ' To cancel the order you placed earlier, say "cancel my last order".' if desk.placed else ""
-        return f" You have no open order, and nothing new was placed.{placed}"
-    return ""
 
 
 def quote(desk: Desk) -> Reply:
@@ -187,32 +190,51 @@ def _skipped(desk: Desk) -> str:
 def _continue(desk: Desk) -> Reply:
     if desk.has_cancelled:
         return _revoked(desk)
+    if "preview_revocation" in desk.results:
+        return _after_preview(desk, RevocationPreview.model_validate(desk.results["preview_revocation"][-1]))
     looked_up = desk.results.get("look_up_addresses") or desk.results.get("look_up_domain")
     if looked_up and not has_effects(desk):
         return Reply(_dns_text(looked_up[-1]))
     if "read_mail" in desk.results and not has_effects(desk):
         return Reply(_mail_text(desk.results["read_mail"][-1]))
+    return _after_quote(desk)
+
+
+def _after_quote(desk: Desk) -> Reply:
     if desk.quote is None:
         return quote(desk) if desk.draft else Reply(_INTRODUCTION)
-    # A confirmation in advance covers only a quote for this message, without changes to an earlier order.
-    needs_answer = bool(desk.changed) or desk.skipped or asks_price(desk.text)
-    in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
-    if desk.accepts_quote or in_advance or has_effects(desk):
+    # A confirmation in advance covers only an order's first quote, without changes to earlier details.
+    needs_answer = bool(desk.changed) or desk.skipped or asks_price(desk.text) or desk.was_quoted
+    if desk.accepted or (desk.confirmed and not needs_answer) or has_effects(desk):
         return _place(desk, desk.quote)
     skipped = f"{_skipped(desk)}, so please check this quote.\n" if desk.details.unusual_words else ""
-    return Reply(skipped + _quote_text(desk.quote, desk.changed))
+    return Reply(skipped + _changes_text(desk.quote, desk.changed) + question(desk.quote))
+
+
+def _after_preview(desk: Desk, preview: RevocationPreview) -> Reply:
+    if desk.confirmed:
+        return _revoke(desk, preview)
+    # An order always leaves its confirmation.
+    remark = "" if preview.stays else "Your last change has to be cancelled before your order.\n"
+    return Reply(remark + question(preview))
+
+
+def _revoke(desk: Desk, preview: RevocationPreview) -> Reply:
+    return _call(desk, "revoke_transaction", {"saga_id": preview.saga_id})
 
 
 def _revoked(desk: Desk) -> Reply:
     left = desk.results["revoke_transaction"][0]["left"]
-    remaining = (
-        [str(residual["message"]) for residual in left if isinstance(residual, dict)] if isinstance(left, list) else []
-    )
-    return Reply("Your order is cancelled." + (f" Could not be undone: {'; '.join(remaining)}." if remaining else ""))
+    residuals = [residual for residual in left if isinstance(residual, dict)] if isinstance(left, list) else []
+    if others := [str(residual["message"]) for residual in residuals if residual["tool"] not in LAST_STEPS]:
+        return Reply(f"Your order is not fully cancelled yet: {'; '.join(others)}.")
+    return Reply("Your order is cancelled." + (" Please disregard its confirmation e-mail." if residuals else ""))
 
 
 def _place(desk: Desk, quote: Quote) -> Reply:
     """The next calls that place the order; all ids come from tool results."""
+    if any(found["records"] for found in desk.results.get("read_host_name", ())):
+        return _abort(f"the host name {quote.order.hostname} is in use")
     ready = ready_steps(desk)
     for name in ready:
         if name in desk.offered:
@@ -220,7 +242,7 @@ def _place(desk: Desk, quote: Quote) -> Reply:
     if ready:
         return _hand_over(desk, ready[0])
     return Reply(
-        f"Placed: {_summary(quote)} for {quote.total}.\n"
+        f"Placed: {quote.order.summary()} for {quote.total}.\n"
         f"Your environment is available at {quote.order.hostname}. We sent a confirmation to {quote.order.email}.\n"
         f"{_ids_text(desk)}."
     )
@@ -253,26 +275,10 @@ def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
     return _abort(reason) if has_effects(desk) else Reply(reason)
 
 
-def _quote_text(quote: Quote, changed: set[str]) -> str:
-    lines = "\n".join(f"- {line.quantity} x {line.item}: {line.price}" for line in quote.lines)
-    return (
-        f"{_summary(quote)}:\n{lines}\n\nTotal: {quote.total}.\n"
-        f"It will run at {quote.order.hostname}, and the confirmation goes to {quote.order.email}.\n"
-        f"{_changes_text(quote, changed)}"
-        "Say yes to place the order. If any step fails, everything is undone."
-    )
-
-
 def _changes_text(quote: Quote, changed: set[str]) -> str:
     order_ = quote.order.model_dump()
     now = [f"{name.replace('_', ' ')} {value}" for name, value in order_.items() if name in changed]
     return f"Changed: {_joined(now)}.\n" if now else ""
-
-
-def _summary(quote: Quote) -> str:
-    order_ = quote.order
-    balancers = "1 load balancer" if order_.load_balancers == 1 else f"{order_.load_balancers} load balancers"
-    return f"{order_.quantity} {order_.plan} in {order_.region} with {balancers}"
 
 
 def _dns_text(answer: Result) -> str:

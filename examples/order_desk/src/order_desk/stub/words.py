@@ -1,4 +1,4 @@
-"""Recognizes general phrases: numbers, yes and no, corrections, cancellations and typos."""
+"""Recognizes general phrases: numbers, refusals, corrections, cancellations and typos."""
 
 import re
 from collections.abc import Sequence
@@ -75,17 +75,6 @@ def nearest(word: str, choices: Sequence[str], *, cutoff: float) -> str | None:
 _POLITE = (
     r"(?:please|pls|thanks|thank\s+you|oh|ok|okay|well|great|so|and|then|now|just|actually|sorry|id\s+like\s+to|i)\b"
 )
-_YES = r"""\b(?:yes|yep|yeah|yup|y|sure|ok|okay|alright|all\s+right|go\s+ahead|go\s+for\s+it|please\s+do|
-    do\s+(?:it|so|that)|(?:place|submit)\s+(?:it|(?:(?:the|this|that|my)\s+)?order)|
-    let'?s\s+(?:go|do\s+(?:it|this|that))|approved?|confirm(?:ed)?|sounds?\s+(?:good|great)|
-    looks?\s+(?:good|great)|perfect|that'?s\s+(?:right|fine|good|correct)|agreed?|proceed|
-    (?:(?:i|we)'?ll\s+)?(?:buy|order|accept|take)\s+(?:it|that)|(?:it'?s\s+a\s+)?deal(?!\s+with)|absolutely|definitely|
-    certainly|of\s+course)\b"""
-_SAYS_YES = pattern(_YES)
-_AGREES = pattern(
-    rf"""(?>{_YES}|{_POLITE}|(?:it|that|this|the|an?|my|order|quote|as\s+quoted|for\s+me|do|in|at|for|to|on|with|use|
-    very\s+much|right\s+(?:now|away)|immediately|me)\b|[^\w?]+)*+"""
-)
 _AGAIN = pattern(
     r"""^\W*(?:please\s+|ok\s+|yes\s+|let'?s\s+|just\s+)*(?:try|do|place|order)?\s*
     (?:(?:it|that|this)\s+)?(?:again|retry)\W*$"""
@@ -143,11 +132,6 @@ def stray_number(rest: str) -> bool:
     return bool(_STRAY.search(_THE_ONE.sub(" ", rest)))
 
 
-def confirms(rest: str) -> bool:
-    """Whether a message, without its order details, only says yes."""
-    return bool(_SAYS_YES.search(rest) and _AGREES.fullmatch(rest))
-
-
 def retries(text: str) -> bool:
     """Whether a message only asks to try again."""
     return bool(_AGAIN.search(text))
@@ -185,11 +169,6 @@ def question_in(text: str) -> Literal["status", "prices", "model", "rollback"] |
     if _PRICE_LIST.search(text):
         return "prices"
     return "rollback" if _ROLLBACK.search(text) else "model" if _MODEL.search(text) else None
-
-
-def without_confirmations(text: str) -> str:
-    """The text without its clauses that only say yes."""
-    return " ".join(clause for clause in re.split(r"[.,;!]", text) if not confirms(clause))
 
 
 def forbids_ordering(text: str) -> bool:

@@ -52,6 +52,15 @@ class ChangeRow(Base, kw_only=True):
         return f"rec_{self.version}"
 
 
+class OwnerRow(Base, kw_only=True):
+    """The customer for whom a version of a record was written. A record without one is open to all."""
+
+    __tablename__ = "dns_owners"
+
+    version: Mapped[int] = mapped_column(primary_key=True)
+    owner: Mapped[str]
+
+
 def write(session: Session, content: Content, *, key: str | None, live_at: float) -> ChangeRow:
     """Write a record, replacing any current one."""
     before = _last(session, content)
@@ -71,9 +80,12 @@ def write(session: Session, content: Content, *, key: str | None, live_at: float
 
 
 def register(call: Call, body: Register) -> Registered:
-    """Write a record, if the current one has the expected version."""
+    """Write a record, if the current one has the expected version, and is not another owner's."""
     previous = _current_record(call.session, body)
     current = previous.version if previous else None
+    owned = call.session.get(OwnerRow, current) if current else None
+    if body.owner and owned and owned.owner != body.owner:
+        raise ApiError(409, "name_taken", f"{body.name} belongs to another customer.")
     if body.expected_version not in ("any", current):
         raise ApiError(
             409,
@@ -82,6 +94,8 @@ def register(call: Call, body: Register) -> Registered:
             f"but {body.expected_version or 'no record'} was expected.",
         )
     row = write(call.session, body, key=call.key, live_at=call.now + call.settings.propagation_delay_s)
+    if body.owner:
+        call.session.add(OwnerRow(version=row.version, owner=body.owner))
     call.record("do", "route", row.id)
     return Registered(record=Record.model_validate(row), previous=previous)
 

@@ -28,10 +28,11 @@ class Register(Content):
     """Write a record.
 
     ``expected_version`` is the current version that the write requires: None for no record, a number for that version,
-    ``any`` to replace any record (the undo restores it).
+    ``any`` to replace any record (the undo restores it). A write for an ``owner`` never replaces another's record.
     """
 
     expected_version: Annotated[int, Field(ge=1)] | Literal["any"] | None = None
+    owner: str = Field(default="", max_length=255, exclude_if=lambda owner: not owner)
 
 
 class Record(Content):
