@@ -12,6 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
+from operator import not_
 from typing import Annotated, Any, cast
 
 from langchain_core.messages import (
@@ -279,6 +280,8 @@ class WithdrawnEffect(FrozenModel):
     tool: str
     args: str = Field(description="Masked, and cut to a line.")
     undo: str = Field(description="What its undo does; empty if the edit can't undo it.")
+    name: str = Field(default="", exclude_if=not_, description="The call as a customer knows it.")
+    is_void: bool = Field(default=False, exclude_if=not_, description="It is only a trace of an order that is undone.")
 
 
 class WithdrawnTurns(FrozenModel):
@@ -294,11 +297,15 @@ def edit_notices(withdrawn: WithdrawnTurns, late_notices: Sequence[AnyMessage]) 
     They are the notices of rollbacks that ended after their turns, and a list of the effects that could not be undone.
     """
     notices = [*late_notices]
-    if withdrawn.remains:
-        calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
-        text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"
+    headings = {
+        False: "These calls could not be undone. They remain in effect, and must not be made again unasked:",
+        True: "These calls could not be undone, but the orders that they belong to were. A new order needs its own:",
+    }
+    for is_void, heading in headings.items():
+        effects = [effect for effect in withdrawn.remains if effect.is_void is is_void]
+        calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in effects)
         # This is an AI message, because the policy trusts any value in a user's message, and these came from a model.
-        notices.append(as_notice(AIMessage(text), NoticeKind.EDIT))
+        notices += [as_notice(AIMessage(heading + calls), NoticeKind.EDIT)] if effects else []
     if not notices:
         return []
     return [as_notice(HumanMessage(_QUESTION), NoticeKind.EDIT), *notices]

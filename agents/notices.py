@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple, TypedDict, cast
 
 from pydantic import Field
 
-from countermand.agents.plain_words import REFUSALS, name_of_call, plain_values, reason_of, reason_of_refusal
+from countermand.agents.plain_words import REFUSALS, reason_of, reason_of_refusal
 from countermand.saga.history.described_tools import RequestedCall
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -45,9 +45,9 @@ from countermand.saga.model.reports import (
     only_watches,
     was_revoked,
 )
-from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, Principal
+from countermand.saga.records.call_names import name_of_call, plain_values
 from countermand.tools import name_index
 
 logger = logging.getLogger("countermand")
@@ -501,14 +501,6 @@ def _is_read(name: str, tools: Toolset) -> bool:
 
 
 # From calls to their names.
-
-
-def describe_for_customer(tool: ToolSpec, args: JsonObject, *, refusal: str = "") -> str:
-    """Name a call as a notice does. With its ``refusal``, say why too: "return a bike (R9): we could not find R9"."""
-    name = name_of_call(tool.name, tool, args)
-    if not refusal:
-        return name
-    return f"{name}: {reason_of_refusal(refusal.removeprefix(f'{tool.name}: '), tool, args, was_sent=True)}"
 
 
 def _reason(cause: RollbackCause | None, calls: RecordedCalls) -> str:

@@ -1,6 +1,4 @@
-"""Calls and causes in words for a customer, who knows nothing of tools, arguments or sagas.
-
-A call is named by what its tool declares: the ``summary``, or else the first sentence of the description.
+"""Why a request has failed, in words for a customer, who knows nothing of tools, arguments or sagas.
 
 A reason is somebody's own words, unchanged, or else ours::
 
@@ -10,9 +8,7 @@ A reason is somebody's own words, unchanged, or else ours::
 """
 
 import re
-from collections.abc import Collection, Iterator
-
-from pydantic import JsonValue
+from collections.abc import Collection
 
 from countermand.saga.model.exception_formatting import (
     NOT_AVAILABLE,
@@ -22,64 +18,11 @@ from countermand.saga.model.exception_formatting import (
     without_json,
 )
 from countermand.saga.model.lock_names import arguments_in
-from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.reports import CauseKind, RollbackCause
-from countermand.saga.model.serialization import leaves_in
-from countermand.saga.model.tool_descriptor import purpose_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
-from countermand.saga.records.search import filled_summary
+from countermand.saga.records.call_names import plain_values
 from countermand.tools import name_index
-
-_CODE = re.compile(r"://|[{}=]|\w[(\[]|\[['\"]")
-"""Finds a URL, JSON or Python's syntax. Such an argument does not help a customer to recognize a call."""
-
-_WORD_BOUNDARY = re.compile(r"[_.-]+|(?<=[a-z])(?=[A-Z])")
-_LONG_VALUE = re.compile(r"^(.{30}).+(.{30})$")
-"""Both ends are kept, since paths and ids often differ only in their last characters."""
-
-_VALUES_PER_CALL = 4
-
-
-def name_of_call(
-    name: str, tool: ToolSpec | None, args: JsonObject, result: JsonObject | None = None, shared: Collection[str] = ()
-) -> str:
-    """Name a call by its tool's summary, or else as in "book a flight (Rome, seats 2)".
-
-    Its first values are shown, and later ones unless they are ``shared`` by all calls of its tool.
-    """
-    if tool and (summary := filled_summary(tool, args | (result or {}))):
-        return masked(summary)
-    values = plain_values(args)
-    distinctive = [value for value in values[_VALUES_PER_CALL:] if value not in shared]
-    shown = ", ".join(values[:_VALUES_PER_CALL] + distinctive[:_VALUES_PER_CALL])
-    # A customer has to learn what remains in effect, even if its tool has nothing but a name.
-    action = (tool and purpose_of(tool)) or _as_words(name)
-    return masked(f"{action} ({shown})" if shown else action)
-
-
-def plain_values(args: JsonObject) -> list[str]:
-    """The values at any depth of some arguments, without secrets and code."""
-    return [*_as_texts(masked_json(args))]
-
-
-def _as_texts(args: JsonValue) -> Iterator[str]:
-    for name, value in leaves_in(args):
-        # A number or a flag means nothing without its field's name.
-        if value is True:
-            yield _as_words(name)
-        elif type(value) in {int, float}:
-            yield f"{_as_words(name)} {value}"
-        elif value and not _CODE.search(str(value)):
-            yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
-
-
-def _as_words(name: str) -> str:
-    """``book_flight`` and ``bookFlight`` become "book flight"."""
-    return _WORD_BOUNDARY.sub(" ", name).strip().lower()
-
-
-# Reasons.
 
 REFUSALS = frozenset({CauseKind.REFUSED, CauseKind.NO_EFFECT, CauseKind.ABORTED})
 """The message of a cause of these kinds may be the refusal of a call."""
@@ -126,6 +69,8 @@ _OWN_REFUSALS = {
 Histories keep a refusal only as its text.
 """
 
+_OF_TOOL = re.compile(r"[\w.-]+: (?P<refusal>.+)", re.DOTALL)
+
 _IDENTIFIER = re.compile(r"\w+(?:_|(?<=[a-z])[A-Z])\w+")
 """A name that can't be taken for a word, such as ``book_hotel`` or ``hotelId``."""
 
@@ -139,6 +84,15 @@ def reason_of(cause: RollbackCause) -> str:
     own = _in_place_of_own(cause.message, None, {}) if cause.kind in REFUSALS else ""
     words = _words_for_people(cause.message) if has_agents_words or is_about_conversation else ""
     return own or words or _REASONS[cause.kind]
+
+
+def shown_cause(cause: RollbackCause, saga_id: str) -> RollbackCause:
+    """A cause for a customer's page, which has no history at hand. A refusal reads as it does in a notice."""
+    if cause.kind not in REFUSALS:
+        return cause.for_customer(saga_id)
+    of_tool = _OF_TOOL.match(cause.message)
+    reason = reason_of_refusal(of_tool["refusal"], None, {}, was_sent=True) if of_tool else reason_of(cause)
+    return cause.model_copy(update={"message": reason, "advice": ""})
 
 
 def reason_of_refusal(refusal: str, tool: ToolSpec | None, args: JsonObject, *, was_sent: bool) -> str:

@@ -17,7 +17,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Self
 
-from pydantic import ValidationError
+from pydantic import JsonValue, ValidationError
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import (
     Client,
@@ -43,7 +43,7 @@ from countermand.agents.chat.session_state import (
 )
 from countermand.agents.chat.store import TEXT, conversations_of
 from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
-from countermand.agents.chat.withdrawals import WithdrawnSaga, read_withdrawn_saga
+from countermand.agents.chat.withdrawals import WithdrawnSaga, preview_withdrawal
 from countermand.agents.chat.workflows.chat_session import (
     ANSWER_MESSAGE,
     BUSY,
@@ -513,6 +513,13 @@ class PendingMessageEdit:
         return [effect for saga in self.sagas for effect in saga.effects]
 
     @property
+    def digest(self) -> str:
+        """Identifies what the edit would undo, leave and refund, to bind it to its preview; empty if nothing."""
+        shown: list[JsonValue] = [[effect.saga, effect.tool, effect.args, bool(effect.undo)] for effect in self.effects]
+        shown += [refund for saga in self.sagas for refund in saga.refunds]
+        return digest(shown) if shown else ""
+
+    @property
     def revokes(self) -> bool:
         """Whether the edit undoes a saga that has committed."""
         return any(saga.is_undoable and not saga.is_open for saga in self.sagas)
@@ -560,11 +567,11 @@ async def _stored_turn(chat: ChatClient, turn: int) -> StoredTurn:
 
 
 async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[WithdrawnSaga]:
-    """Read the sagas of the turns from ``first`` to ``last``, newest first."""
+    """Preview the sagas of the turns from ``first`` to ``last``, newest first."""
     turns = await bounded_gather(lambda number: _stored_turn(chat, number), range(last, first - 1, -1))
     # With ``keep_open``, several turns share one saga.
     saga_ids = dict.fromkeys(turn.saga_id for turn in turns if turn.saga_id)
     try:
-        return await bounded_gather(lambda saga_id: read_withdrawn_saga(chat.client, saga_id), saga_ids)
+        return await preview_withdrawal(chat.client, saga_ids)
     except SagaNotFound as error:
         raise MessageNotEditable(f"message {first} is too old to be edited") from error

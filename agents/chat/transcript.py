@@ -51,7 +51,7 @@ class _NextTurnState(FrozenModel):
         earlier_text: The end of what the user has written since the last turn that has made a call.
         thread: The graph's checkpoint at the end of the last committed turn.
         seen: What the policy remembers.
-        remaining_tools: The tools with an effect that an edit could not undo.
+        remaining_tools: The tools with an effect that an edit could not undo, and that is not void.
     """
 
     said: int = 0
@@ -244,7 +244,9 @@ async def _cut_back(store: ConversationStore, now: _WorkingContext, edit: Messag
     # Notices of late rollbacks are kept, because they may be about the sagas of messages before the edited one.
     added_since = from_json([message for message in now.messages if message not in before.messages])
     late_notices = [message for message in added_since if is_notice(message, NoticeKind.SETTLEMENT)]
-    remaining_tools = {*now.next_turn.remaining_tools, *(effect.tool for effect in edit.withdrawn.remains)}
+    # The corrected order must not be charged, and then wait for staff because the old one has sent an e-mail.
+    standing = [effect.tool for effect in edit.withdrawn.remains if not effect.is_void]
+    remaining_tools = {*now.next_turn.remaining_tools, *standing}
     notices = edit_notices(edit.withdrawn, late_notices)
     # The messages go back, but the versions of a conversation keep rising.
     rewound = replace(before, version=now.version)

@@ -34,6 +34,7 @@ from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import ClosedSaga, read_closed
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.changed_values import MOST_HARMED, saga_mark
+from countermand.saga.model.conflicts import RELIED_ON
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import BATCH_QUEUE
 from countermand.saga.model.lock_names import declared_locks
@@ -85,7 +86,7 @@ async def harmed_sagas(
 def _objection(later: RecordedStep, revoked: RecordedStep) -> str:
     """Say why a step must stay. Only operators read which saga is the reason, and only those of its tenant."""
     which = f"{later.tool} of {later.call.saga_id}" if _share_tenant(later, revoked) else "a saga of another tenant"
-    return for_developer("a later saga relies on it", f"{which} has used its lock, object or result: revoke that too")
+    return for_developer(RELIED_ON, f"{which} has used its lock, object or result: revoke that too")
 
 
 def _share_tenant(first: RecordedStep, second: RecordedStep) -> bool:

@@ -13,6 +13,9 @@ from countermand.saga.model.types import FrozenModel, JsonObject
 NOT_KNOWN = "<not known>"
 """Stands for a value that was never read, which is not the same as null."""
 
+RELIED_ON = "a later saga relies on it"
+"""Why a step is not revoked, although nobody has changed its object."""
+
 _LONGEST_VALUE = 200
 _MOST_SHOWN = 10
 

@@ -8,6 +8,7 @@ from pydantic import Field
 
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.exception_formatting import as_time, in_plain_words, without_detail, without_json
+from countermand.saga.model.ids import short_reference
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Sender, StepContext, StoredModel, Text
 
@@ -165,7 +166,7 @@ class RollbackCause(FrozenModel):
             # The message is the reason that was given for the audit log.
             message = "it was undone on request"
         elif plain := _PLAIN_CAUSES.get(self.kind):
-            message = f"{plain} (reference: {saga_id})"
+            message = f"{plain} (reference: {short_reference(saga_id)})"
         else:
             return self.for_operator()
         return self.model_copy(update={"message": message, "advice": ""})

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, select
 
 from countermand.saga.audit.database import AmountRow, FactsRow, FailureRow, RecordRow, RecordVersionRow, WordIndexRow
-from countermand.saga.records.facts import SagaFacts, state_of
+from countermand.saga.records.facts import SagaFacts, states_of
 from countermand.saga.records.search import UNKNOWN, SagaQuery
 
 TABLES = (FactsRow, AmountRow, FailureRow)
@@ -85,7 +85,7 @@ def matching(search: SagaQuery) -> list[ColumnElement[bool]]:
     """Build the conditions for the records that a figure of the overview has counted."""
     conditions: list[ColumnElement[bool]] = []
     if search.ending:
-        conditions += [RecordRow.state == state_of(search.ending), ENDING.in_([search.ending])]
+        conditions += [RecordRow.state.in_(sorted(states_of(search.ending))), ENDING.in_([search.ending])]
     if search.money:
         conditions.append(exists().where(AmountRow.record == RecordRow.id, AmountRow.kind == search.money))
     if search.failure:

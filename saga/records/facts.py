@@ -16,19 +16,20 @@ from countermand.saga.model.earlier_releases import queue_of_record
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line, in_plain_words, without_detail, without_json
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import CauseKind, ResidualStatus, SagaState
+from countermand.saga.model.reports import UNDONE, CauseKind, ResidualStatus, SagaState
 from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, StoredModel
+from countermand.saga.records.leftovers import leaves_only_traces
 from countermand.saga.records.money import MoneyStep, SagaMoney, money_of
 
 type Ending = SagaState | Literal["no_effect", "undeclared", "revoked"]
 """A saga's state, or one of the endings that an operator would not recognize by theirs."""
 
-_STATES: dict[str, SagaState] = {
-    "no_effect": SagaState.COMMITTED,
-    "undeclared": SagaState.COMMITTED,
-    "revoked": SagaState.COMPENSATED,
+_STATES: dict[str, frozenset[SagaState]] = {
+    "no_effect": frozenset({SagaState.COMMITTED}),
+    "undeclared": frozenset({SagaState.COMMITTED}),
+    "revoked": UNDONE,
 }
 
 ENDINGS: tuple[str, ...] = (*SagaState, *_STATES)
@@ -100,9 +101,9 @@ class SagaFacts(StoredModel):
     lacks_tool: str | None = None
 
 
-def state_of(ending: Ending) -> SagaState:
-    """The state of a saga with this ending."""
-    return _STATES.get(ending) or SagaState(ending)
+def states_of(ending: Ending) -> frozenset[SagaState]:
+    """The states that a saga with this ending can have."""
+    return _STATES.get(ending) or frozenset({SagaState(ending)})
 
 
 def merged(versions: Sequence[ClosedSaga]) -> ClosedSaga:
@@ -120,7 +121,8 @@ def merged(versions: Sequence[ClosedSaga]) -> ClosedSaga:
 def facts_of(versions: Sequence[ClosedSaga], tools: Toolset, pseudonym: Callable[[str], str]) -> SagaFacts:
     """Derive a saga's facts from the versions of its record, given oldest first.
 
-    ``tools`` are asked only for what a record of 0.7 or earlier lacks. ``pseudonym`` makes the ids of the failures.
+    ``tools`` are asked only for what a revocation has left, and for what a record of 0.7 or earlier lacks.
+    ``pseudonym`` makes the ids of the failures.
     """
     saga = merged(versions)
 
@@ -134,7 +136,8 @@ def facts_of(versions: Sequence[ClosedSaga], tools: Toolset, pseudonym: Callable
     failed_calls = [failure("call", *call) for call in _failed_calls(versions)]
     failed_undos = [failure("undo", step.tool, step.no, step.message) for step in _failed_undos(saga)]
     residuals = {residual.step_no for residual in saga.residuals}
-    facts = facts_so_far(ending_of(saga), saga.steps, residuals, tools, saga.said, declared=saga.money_tools)
+    ending = "revoked" if leaves_only_traces(saga, tools) else ending_of(saga)
+    facts = facts_so_far(ending, saga.steps, residuals, tools, saga.said, declared=saga.money_tools)
     return facts.model_copy(update={"failures": (*failed_calls, *failed_undos)})
 
 

@@ -25,7 +25,7 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ANONYMOUS, EffectKind, Principal, StoredModel
 from countermand.saga.model.user_accounts import stored_name
-from countermand.saga.records.facts import facts_so_far, state_of
+from countermand.saga.records.facts import facts_so_far, states_of
 from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of, origin_labels
 from countermand.saga.records.store import records_of
 from countermand.saga.records.words import words_in, words_of
@@ -69,7 +69,7 @@ class RunningSaga:
             return False
         is_of_user = search.user is None or stored_name(search.user) == self.user
         is_of_batch = search.batch is None or self.id.startswith(f"{search.batch}/")
-        has_state = {search.state, search.ending and state_of(search.ending)} <= {None, self.state}
+        has_state = search.state in {None, self.state} and (not search.ending or self.state in states_of(search.ending))
         return has_state and is_of_user and is_of_batch
 
 

@@ -29,7 +29,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
-from countermand.saga.records.facts import Ending, FailureId, SagaFacts, state_of
+from countermand.saga.records.facts import Ending, FailureId, SagaFacts, states_of
 from countermand.saga.records.money import MoneyKind
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
@@ -71,7 +71,7 @@ class SagaListItem(SearchableContents):
     @property
     def ending(self) -> Ending:
         """How it has ended so far. The state of a running workflow is newer than the facts."""
-        return self.facts.ending if self.facts and state_of(self.facts.ending) is self.state else self.state
+        return self.facts.ending if self.facts and self.state in states_of(self.facts.ending) else self.state
 
     @property
     def name(self) -> str:

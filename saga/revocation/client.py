@@ -2,7 +2,7 @@
 
 import asyncio
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 
@@ -35,7 +35,7 @@ from countermand.saga.revocation.job import (
     RevocationJobInput,
     RevocationJobStatus,
 )
-from countermand.saga.revocation.preview import ExpectedOutcome, absent_steps
+from countermand.saga.revocation.preview import ExpectedOutcome, SagaPreview, absent_steps
 from countermand.saga.revocation.recent_sagas import order_under_way, wait_for_records
 from countermand.saga.revocation.report import RevocationLine, RevocationReport, revocation_lines, with_current_totals
 from countermand.saga.revocation.selection import (
@@ -74,6 +74,12 @@ _ADVICE_IF_LEFT_WHOLE = {
 }
 
 
+class LeftWhole(NotRevocable):
+    """A saga has a conflict, or can't be checked now. ``for_customer`` says why, and what to do."""
+
+    for_customer = ""
+
+
 async def revoke(
     client: Client,
     saga_id: str,
@@ -107,18 +113,7 @@ async def revoke(
         ValueError: The saga has a principal, and there is no scope.
     """
     await check_may_revoke(client, saga_id, scope)
-    # If the saga has just committed, this waits until it has written its record.
-    run = await describe_workflow(client, saga_id)
-    # This is read before the record, so that an append which ends in between is not missed.
-    append = await _await_retried_append(client, saga_id)
-    record = await read_closed(client, saga_id)
-    # The checks need the record, which a saga writes as it closes. In an outage, another workflow does that later.
-    if run is not None and run.close_time is None:
-        raise still_running(run)
-    if record is None and append is not None and append.close_time is None:
-        advice = "the audit log is behind: try again once it has the saga's record"
-        raise NotRevocable(for_developer(f"saga {saga_id} can't be checked yet, so nothing was undone", advice))
-
+    record = await _record_of(client, saga_id)
     is_repeat = await revocation(client, saga_id) is not None
     absent: dict[int, datetime] = {}
     if record is not None and record.state in LASTING and not is_repeat:
@@ -151,6 +146,22 @@ async def check_may_revoke(client: Client, saga_id: str, scope: Scope | UnsetSco
     raise NotRevocable(expired or f"saga {saga_id!r} does not exist for tenant {scope.tenant!r}")
 
 
+async def _record_of(client: Client, saga_id: str) -> ClosedSaga | None:
+    """Read the record by which a saga is checked. Raises ``NotRevocable`` if that is yet to be written."""
+    # If the saga has just committed, this waits until it has written its record.
+    run = await describe_workflow(client, saga_id)
+    # This is read before the record, so that an append which ends in between is not missed.
+    append = await _await_retried_append(client, saga_id)
+    record = await read_closed(client, saga_id)
+    # The checks need the record, which a saga writes as it closes. In an outage, another workflow does that later.
+    if run is not None and run.close_time is None:
+        raise still_running(run)
+    if record is None and append is not None and append.close_time is None:
+        advice = "the audit log is behind: try again once it has the saga's record"
+        raise NotRevocable(for_developer(f"saga {saga_id} can't be checked yet, so nothing was undone", advice))
+    return record
+
+
 async def _await_retried_append(client: Client, saga_id: str) -> WorkflowExecutionDescription | None:
     """Describe the workflow that retries a saga's audit append, if there is one, after a short wait for its end.
 
@@ -171,23 +182,49 @@ async def _check_for_conflicts(client: Client, record: ClosedSaga, actor: str) -
     Raises:
         NotRevocable: A job would leave the saga whole: it has a conflict, or can't be checked now.
     """
-    saga = selected_saga(client, record)
-    selection = Selection(id=saga.id, tenant=record.principal.tenant)
+    [preview], began = await _preview_once(client, [record], actor)
+    if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
+        steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
+        error = LeftWhole(for_developer(f"nothing of {record.id} was undone: {steps}", advice))
+        error.for_customer = preview.why_left_whole
+        raise error
+    return absent_steps(preview, began)
+
+
+async def preview_each(client: Client, saga_ids: Sequence[str], *, actor: str) -> dict[str, SagaPreview]:
+    """Preview what ``revoke`` would do to some committed sagas of one application, in this order. It checks no scope.
+
+    A saga that has no record, or needs a second person, has no preview.
+
+    Raises:
+        CountermandError: A saga can't be checked yet, or no worker can check it.
+    """
+    records = [await _record_of(client, saga_id) for saga_id in saga_ids]
+    revocable = [record for record in records if record and not record.four_eyes]
+    if not revocable:
+        return {}
+    previews, _ = await _preview_once(client, revocable, actor)
+    return {preview.id: preview for preview in previews}
+
+
+async def _preview_once(
+    client: Client, records: Sequence[ClosedSaga], actor: str
+) -> tuple[list[SagaPreview], datetime]:
+    """Preview some sagas by a job that nobody can confirm. Also returns when that has begun."""
+    first = records[0]
+    page = SelectionPage(sagas=tuple(selected_saga(client, record) for record in records), next=None)
+    selection = Selection(id=first.id, tenant=first.principal.tenant)
     # A job that is discarded from the start ends with its preview.
     status = RevocationJobStatus(id=_new_job_id(), selection=selection, requester=actor, phase=JobPhase.UNCONFIRMED)
     job = await client.start_workflow(
         RevocationJob.run,
-        RevocationJobInput(status=status, cursor=SelectionCursor(), page=SelectionPage(sagas=(saga,), next=None)),
+        RevocationJobInput(status=status, cursor=SelectionCursor(), page=page),
         id=status.id,
-        task_queue=saga.task_queue,
+        task_queue=first.task_queue,
         execution_timeout=_CHECK_TIMEOUT,
     )
-    status = await unless_stuck(client, job.id, job.result(), f"{saga.id} can't be checked, so nothing was undone")
-    [preview] = [line async for line in revocation_lines(client, status)]
-    if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
-        steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
-        raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
-    return absent_steps(preview, (await job.describe()).start_time)
+    status = await unless_stuck(client, job.id, job.result(), f"{first.id} can't be checked, so nothing was undone")
+    return [line async for line in revocation_lines(client, status)], (await job.describe()).start_time
 
 
 def _new_job_id() -> str:

@@ -20,8 +20,9 @@ from operator import not_
 from pydantic import Field
 
 from countermand.saga.model.changed_values import ChangedValue, UndoPreview, value_digest
-from countermand.saga.model.conflicts import FieldDifference
+from countermand.saga.model.conflicts import RELIED_ON, FieldDifference
 from countermand.saga.model.exception_formatting import as_title, without_detail
+from countermand.saga.model.ids import short_reference
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import FrozenModel, Text
@@ -68,7 +69,11 @@ _IN_WORDS = {
     ExpectedOutcome.GONE: "is undone already",
     ExpectedOutcome.NOT_FOUND: "was changed or undone since",
 }
-_FOR_CUSTOMER = _IN_WORDS | {ExpectedOutcome.CONFLICT: "can no longer be undone"}
+_FOR_CUSTOMER = _IN_WORDS | {
+    ExpectedOutcome.UNCHECKED: "will be undone",
+    ExpectedOutcome.CONFLICT: "can no longer be taken back",
+    ExpectedOutcome.UNAVAILABLE: "can't be checked at the moment",
+}
 
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
@@ -91,6 +96,7 @@ class StepPreview(FrozenModel):
         values: The values that will return; in a conflict, those that differ.
         is_undone: Whether the saga's revocation has undone it; None if that has not begun, or can't tell.
         is_absent: Whether each field that it has changed has its old value now, as in a cart after its checkout.
+        name: The call as a customer knows it.
     """
 
     no: int
@@ -100,6 +106,7 @@ class StepPreview(FrozenModel):
     values: tuple[FieldDifference, ...] = ()
     is_undone: bool | None = Field(default=None, exclude_if=lambda is_undone: is_undone is None)
     is_absent: bool = Field(default=False, exclude_if=not_)
+    name: Text = Field(default="", exclude_if=not_)
 
     @property
     def may_depend_on_others(self) -> bool:
@@ -109,13 +116,18 @@ class StepPreview(FrozenModel):
 
     @property
     def title(self) -> str:
-        """The step's tool, for people."""
-        return as_title(self.call.partition("(")[0])
+        """The step, for a customer. A preview of 0.7 has only its tool."""
+        return self.name or as_title(self.call.partition("(")[0])
 
     @property
     def for_customer(self) -> str:
         """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
-        return f"{self.title}: {_FOR_CUSTOMER[self.prospect]}"
+        outcome = _FOR_CUSTOMER[self.prospect]
+        if self.prospect is ExpectedOutcome.CONFLICT and self.values:
+            outcome = "has been changed since"
+        elif self.prospect is ExpectedOutcome.CONFLICT and without_detail(self.note) == RELIED_ON:
+            outcome = "is in use by a later order"
+        return f'"{self.title}" {outcome}'
 
     def after_undo(self, *, has_succeeded: bool) -> StepPreview:
         """A copy with the result of its undo. An undo that can't find its effect proves nothing."""
@@ -175,6 +187,21 @@ class SagaPreview(FrozenModel):
             return self.steps
         return tuple(step for step in self.steps if step.prospect is expected)
 
+    @property
+    def amounts(self) -> list[str]:
+        """What its undos return, for people."""
+        return _amounts(self.money)
+
+    @property
+    def why_left_whole(self) -> str:
+        """For a customer, why nothing of the saga is undone, and what to do; empty if no step stands in the way."""
+        if self.prospect not in _LEFT_WHOLE:
+            return ""
+        reasons = " and ".join(dict.fromkeys(step.for_customer for step in self.deciding_steps))
+        advice = "try again later, or contact us" if self.prospect is ExpectedOutcome.UNAVAILABLE else "contact us"
+        reference = short_reference(self.id)
+        return f"Your order stays as it is, because {reasons}. Please {advice} with the reference {reference}."
+
     def outcome_of(self, step: StepPreview) -> str:
         """``undone`` or ``not_undone`` if the saga was revoked, or another step keeps it whole; or else a prospect."""
         if step.is_undone is None and step in self.deciding_steps:
@@ -192,6 +219,10 @@ class SagaPreview(FrozenModel):
         """A copy without other people's values, and without the text of errors."""
         steps = [step.model_copy(update={"values": (), "note": without_detail(step.note)}) for step in self.steps]
         return self.model_copy(update={"steps": tuple(steps)})
+
+
+def _amounts(money: dict[str, int]) -> list[str]:
+    return [in_major_units(amount, currency) for currency, amount in sorted(money.items()) if amount]
 
 
 class RevocationTotals(FrozenModel):
@@ -222,7 +253,7 @@ class RevocationTotals(FrozenModel):
     @property
     def amounts(self) -> list[str]:
         """The money, for people."""
-        return [in_major_units(amount, currency) for currency, amount in sorted(self.money.items()) if amount]
+        return _amounts(self.money)
 
     def plus(self, saga: SagaPreview) -> RevocationTotals:
         """The totals with one more saga."""
@@ -409,4 +440,5 @@ def _predict_without_conflict(
 def _preview(
     step: SelectedStep, expected: ExpectedOutcome, *, note: str = "", values: Sequence[FieldDifference] = ()
 ) -> StepPreview:
-    return StepPreview(no=step.no, call=step.call, prospect=expected, note=note, values=tuple(values[:_MOST_SHOWN]))
+    shown = tuple(values[:_MOST_SHOWN])
+    return StepPreview(no=step.no, call=step.call, prospect=expected, note=note, values=shown, name=step.name)

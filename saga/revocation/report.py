@@ -17,7 +17,7 @@ from countermand.saga.history.segments import read_state
 from countermand.saga.history.temporal_queries import bounded_gather, read_start_input
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaState
-from countermand.saga.records.facts import CauseCount, Failure, SagaFacts, state_of
+from countermand.saga.records.facts import CauseCount, Failure, SagaFacts, states_of
 from countermand.saga.records.money import Amounts, MoneyKind, by_currency
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.revocation.job import PreviewedSaga, RevocationJobStatus, page_id
@@ -218,7 +218,7 @@ def _line_of(saga: SagaPreview, facts: SagaFacts | None) -> RevocationLine:
     promised = +Counter(saga.money)
     if saga.state is SagaState.COMPENSATED:
         return line.model_copy(update={"returned": dict(promised)})
-    if facts is None or state_of(facts.ending) is not saga.state:
+    if facts is None or saga.state not in states_of(facts.ending):
         return line.model_copy(update={"is_uncounted": bool(promised)})
 
     line = line.model_copy(update={"failures": tuple(each for each in facts.failures if each.of == "undo")})

@@ -25,6 +25,7 @@ from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import EffectKind, FrozenModel, Principal, Text
 from countermand.saga.model.user_accounts import AccountId
+from countermand.saga.records.call_names import name_of_call
 from countermand.saga.records.search import SagaFilters, amount_of, contents_of, declared_id_fields, ids_in, net_amounts
 from countermand.saga.recovery.revoking import NotRevocable
 
@@ -131,7 +132,7 @@ class SelectedStep(FrozenModel):
     """A step that is in effect. ``undo`` says how it is undone; None if it is irreversible.
 
     ``changes`` and ``uses`` are as in ``UndoPreview``, as far as its record shows them. ``lock_templates`` are those
-    that have named its locks, if these are known.
+    that have named its locks, if these are known. ``name`` is the call as a customer knows it.
     """
 
     no: int
@@ -142,6 +143,7 @@ class SelectedStep(FrozenModel):
     uses: tuple[str, ...]
     lock_templates: tuple[str, ...] = ()
     captured: Money | None = None
+    name: Text = Field(default="", exclude_if=lambda name: not name)
 
 
 class SelectedSaga(FrozenModel):
@@ -332,6 +334,7 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
         uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
         lock_templates=_lock_templates_of(step, tools),
         captured=amount if amount and tools.named(step.tool).money == "capture" else None,
+        name=truncated(name_of_call(step.tool, tools.find(step.tool), step.args, step.result), _CALL_BYTES),
     )
 
 

@@ -58,10 +58,11 @@ class TurnRefInput(FrozenModel):
 class EditMessageInput(TurnRefInput, UserTextInput):
     """A message in place of an earlier one.
 
-    ``newest`` is the last turn in the preview that the user has confirmed, so that no later turn is undone unseen.
+    ``newest`` and ``digest`` are those of the preview that the user has confirmed, so that nothing is undone unseen.
     """
 
     newest: int = Field(strict=True, ge=1, lt=2**31)
+    digest: str = Field(default="", max_length=100)
 
 
 class ApprovalInput(OwnedResourceInput):
@@ -109,13 +110,19 @@ async def preview_edit(call: RequestContext, given: TurnRefInput) -> JsonValue:
     pending_edit = await _read_pending_edit(call, given)
     if pending_edit.problem:
         raise MessageNotEditable(pending_edit.problem)
-    return {"newest": pending_edit.edit.newest, "effects": [as_json(effect) for effect in pending_edit.effects]}
+    sagas: list[JsonValue] = [
+        {"effects": [*map(as_json, saga.effects)], "refunds": [*saga.refunds], "why_left_whole": saga.why_left_whole}
+        for saga in pending_edit.sagas
+    ]
+    return {"newest": pending_edit.edit.newest, "digest": pending_edit.digest, "sagas": sagas}
 
 
 async def edit(call: RequestContext, given: EditMessageInput) -> JsonValue:
     """Undo a conversation back to before a message, and send another text, or the same one again."""
     key = key_of(call)
     pending_edit = await _read_pending_edit(call, given, given.newest)
+    if not pending_edit.problem and pending_edit.digest != given.digest:
+        raise MessageNotEditable("An order has changed meanwhile, so nothing was undone or sent: check this again.")
     actor = f"{call.user.role}:{call.user.account}"
     message = SendMessageRequest(text=given.text, by=call.user.name)
     return as_json(await pending_edit.send(message, actor=actor, idempotency_key=key))

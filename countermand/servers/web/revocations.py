@@ -82,10 +82,11 @@ async def read(call: RequestContext, given: JobRefInput) -> JsonValue:
     problems: list[JsonValue] = []
     others: list[JsonValue] = []
     if not status.is_working:
-        async for line in _lines(call, status):
+        async for line in revocation_lines(call.site.client, status):
             shown = others if line.is_fine else problems
             if len(shown) < _LISTED:
-                shown.append({**as_json(line), "outcome": line.outcome})
+                seen = line if call.user.sees_errors else line.for_customer()
+                shown.append({**as_json(seen), "outcome": line.outcome, "why_left_whole": line.why_left_whole})
     return {
         **as_json(status),
         "chosen": str(status.selection),

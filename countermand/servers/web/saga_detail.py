@@ -28,6 +28,7 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.records.facts import ending_of
+from countermand.saga.records.leftovers import leaves_only_traces
 from countermand.saga.records.search import contents_of
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.guidance import decision_in_words, offers_for
@@ -111,6 +112,7 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
             "cause": detail.cause,
             "cancelled": detail.cancelled,
             "residuals": detail.residuals,
+            "leaves_only_traces": leaves_only_traces(detail, tools_of(client)),
             "offers": offers_for(detail.residuals, detail.choices),
             "decisions": tuple(map(decision_in_words, detail.decisions)),
             "steps": steps,

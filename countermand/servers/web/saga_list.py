@@ -10,6 +10,7 @@ from pydantic import JsonValue
 from starlette.background import BackgroundTask
 from starlette.responses import Response, StreamingResponse
 
+from countermand.agents.plain_words import shown_cause
 from countermand.application.lists import as_listed, find_sagas
 from countermand.saga.audit.database import LogReader, StoredLeaf, read_log
 from countermand.saga.audit.entries import AuditEntry
@@ -64,7 +65,7 @@ def _as_seen(item: SagaListItem, call: RequestContext) -> SagaListItem:
     if call.user.sees_errors:
         return item.model_copy(update={"cause": item.cause and item.cause.for_operator()})
     facts = item.facts and item.facts.model_copy(update={"failures": ()})
-    return item.model_copy(update={"cause": item.cause and item.cause.for_customer(item.id), "facts": facts})
+    return item.model_copy(update={"cause": item.cause and shown_cause(item.cause, item.id), "facts": facts})
 
 
 # A saga's receipts in the audit log, each with the result of its check.

@@ -15,6 +15,7 @@ from countermand.agents.chat.session_state import parse_turn_id, turn_id_of
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.run_io import INTERRUPT
 from countermand.agents.messages import WithdrawnTurns
+from countermand.agents.plain_words import shown_cause
 from countermand.saga.history.extract import recorded_steps
 from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.temporal_queries import if_found
@@ -39,6 +40,7 @@ from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, ProbeAnswer
+from countermand.saga.records.call_names import name_of_call
 from countermand.saga.records.search import amount_of, call_in_words, result_in_words
 from countermand.saga.recovery.guidance import Guidance, Offer, guidance_for
 
@@ -82,6 +84,7 @@ class StepView(FrozenModel):
     rule: str = ""
     effect: EffectKind | None = None
     args: JsonObject = Field(default={})
+    name: str = ""
     about: str = ""
     result: JsonObject | None = None
     returned: str = ""
@@ -111,6 +114,7 @@ class SagaView(FrozenModel):
     cancelled: bool = False
     steps: tuple[StepView, ...] = ()
     residuals: tuple[Residual, ...] = ()
+    leaves_only_traces: bool = False
     offers: dict[int, list[Offer]] = Field(default={}, description="What an operator may decide, by step.")
     decisions: tuple[str, ...] = ()
     guidance: Guidance | None = None
@@ -144,7 +148,7 @@ class SagaView(FrozenModel):
         residuals = tuple(residual.for_operator() for residual in self.residuals)
         view = self
         if not with_errors:
-            cause = self.cause and self.cause.for_customer(self.transaction or self.id)
+            cause = self.cause and shown_cause(self.cause, self.transaction or self.id)
             residuals = tuple(residual.for_customer() for residual in residuals)
             steps = tuple(map(_for_customer, self.steps))
             view = self.model_copy(update={"steps": steps, "offers": {}, "decisions": ()})
@@ -229,6 +233,7 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset) -> Ste
             "rule": recorded.call.rule,
             "args": without_secrets(recorded.args),
             "result": without_secrets(recorded.result) if recorded.result else None,
+            "name": name_of_call(recorded.tool, tools.find(recorded.tool), recorded.args, recorded.result),
             "about": call_in_words(recorded, tools),
             "returned": result_in_words(recorded),
             "message": without_detail(recorded.message),

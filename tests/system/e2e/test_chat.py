@@ -256,8 +256,8 @@ async def test_undo_takes_back_the_last_order_after_a_preview(
 ) -> None:
     ran = await commands.run("chat", "--yes", "-m", ORDER, "-m", "/undo")
 
-    assert "Send confirmation: can't be undone" in ran.out
-    assert "Your last request is undone, except for what can't be: Send confirmation. You get" in ran.out
+    assert '"confirmation e-mail" can\'t be undone' in ran.out
+    assert "Your last request is undone, except for what can't be: confirmation e-mail. You get" in ran.out
     assert {effect.provider for effect in await embedded_world.active_effects()} == {"mail"}
 
 

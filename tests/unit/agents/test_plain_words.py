@@ -6,12 +6,12 @@ from datetime import timedelta
 
 import pytest
 
-from countermand.agents.notices import describe_for_customer
-from countermand.agents.plain_words import reason_of
+from countermand.agents.plain_words import reason_of, reason_of_refusal
 from countermand.saga.model.errors import ToolBusy, ToolUnavailable
 from countermand.saga.model.ids import short_reference
 from countermand.saga.model.reports import CauseKind, RollbackCause
 from countermand.saga.model.tool_descriptor import ToolDescriptor, describe
+from countermand.saga.records.call_names import name_of_call
 
 BOOK = ToolDescriptor(options={"name": "book_hotel", "effect": "compensable"}, functions=("undo",), undo="").as_tool()
 
@@ -33,27 +33,23 @@ BOOK = ToolDescriptor(options={"name": "book_hotel", "effect": "compensable"}, f
 def test_a_call_is_named_by_a_plain_first_sentence_in_any_process(description: str, named: str) -> None:
     tool = replace(BOOK, description=description, dynamic=False)
 
-    assert describe_for_customer(tool, {"hotel": "Ritz"}) == named
-    assert describe_for_customer(describe(tool).as_tool(), {"hotel": "Ritz"}) == named
+    assert name_of_call(tool.name, tool, {"hotel": "Ritz"}) == named
+    assert name_of_call(tool.name, describe(tool).as_tool(), {"hotel": "Ritz"}) == named
 
 
 @pytest.mark.parametrize(
     ("refusal", "reason"),
     [
-        ("book_hotel: It is full.", "It is full"),
-        ('book_hotel: {"message": "It is full"}', "It is full"),
-        ('book_hotel: {"code": 409}', "it was declined"),
-        ("book_hotel: hotel_id must be a number", "it was declined"),
-        (f"book_hotel: {ToolBusy.timed_out('room:7', timedelta())}", "we are busy with another request for it"),
-        (ToolUnavailable("HTTP 503").for_model("book_hotel"), "we had a technical problem"),
+        ("It is full.", "It is full"),
+        ('{"message": "It is full"}', "It is full"),
+        ('{"code": 409}', "it was declined"),
+        ("hotel_id must be a number", "it was declined"),
+        (str(ToolBusy.timed_out("room:7", timedelta())), "we are busy with another request for it"),
+        (ToolUnavailable("HTTP 503").for_model("book").removeprefix("book: "), "we had a technical problem"),
     ],
 )
-def test_a_refused_call_is_named_with_its_reason(refusal: str, reason: str) -> None:
-    tool = replace(BOOK, summary="a room at the {hotel_id}")
-
-    assert describe_for_customer(tool, {"hotel_id": "Ritz"}, refusal=refusal).startswith(
-        f"a room at the Ritz: {reason}"
-    )
+def test_a_refusal_is_passed_on_only_if_it_is_for_people(refusal: str, reason: str) -> None:
+    assert reason_of_refusal(refusal, BOOK, {"hotel_id": "Ritz"}, was_sent=True).startswith(reason)
 
 
 @pytest.mark.parametrize("kind", sorted({*CauseKind} - {CauseKind.REVOKED}))

@@ -1,5 +1,6 @@
 """What a chat shows of its saga: running steps, requests for approval, and revocations."""
 
+from collections.abc import Iterable
 from typing import Self
 
 from markdown_it import MarkdownIt
@@ -15,10 +16,11 @@ from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.cli.terminal.console import confirm, one_line, visible
 from countermand.cli.terminal.interruption import read_answer
 from countermand.saga.model.exception_formatting import as_time, as_title
+from countermand.saga.model.ids import short_reference
 from countermand.saga.model.masking import why_never_stored
-from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import (
     KEEP_THE_REST,
+    UNDONE,
     ApprovalRequest,
     CompensationStatus,
     ResidualStatus,
@@ -227,41 +229,43 @@ def _field_lines(label: str, value: JsonValue) -> list[str]:
     return [one_line(f"{label}:"), *(f"  {part}" for part in parts)]
 
 
-# ``/undo``: the revocation of one order, for its customer. ``saga revoke`` shows operators the calls and their values.
+# ``/undo``: the revocation of one request, for its customer. ``saga revoke`` shows operators the calls and values.
 
 
-def show_undo_preview(console: Console, order: SagaPreview) -> None:
-    """Show what revoking an order would do."""
-    console.print(one_line(f"Your last order: {order.summary}"), style="bold", soft_wrap=True)
-    for step in order.deciding_steps:
-        console.print(f"  {one_line(step.for_customer)}", soft_wrap=True)
-    if order.prospect is not ExpectedOutcome.UNDO:
-        console.print("This order can't be undone here, so nothing was changed.")
-        _refer_to_operator(console, f"countermand saga revoke {order.id} --dry-run")
-    elif money := _money_of(order):
-        console.print(f"You get {money} back.")
-
-
-def show_undo_result(console: Console, order: SagaPreview) -> None:
-    """Show the result of revoking an order."""
-    if order.state not in {SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
-        console.print("Your order was not undone." if order.state is None else "Your order is not fully undone yet.")
-        _refer_to_operator(console, f"countermand saga show {order.id}")
+def show_undo_preview(console: Console, request: SagaPreview) -> None:
+    """Show what revoking a request would do. It may only have changed an order, which then stays."""
+    if request.why_left_whole:
+        console.print(one_line(request.why_left_whole), soft_wrap=True)
         return
-    kept = [step.title for step in order.steps if step.prospect is ExpectedOutcome.IRREVERSIBLE]
-    if order.state is SagaState.COMPENSATED:
+    can_be_undone = request.prospect is ExpectedOutcome.UNDO
+    heading = "This undoes your last request, and none before it" if can_be_undone else "Your last request has no undo"
+    show_lines(console, f"{heading}:", [step.for_customer for step in request.steps])
+    if can_be_undone and request.amounts:
+        console.print(f"You get {' and '.join(request.amounts)} back.")
+
+
+def show_lines(console: Console, heading: str, lines: Iterable[str]) -> None:
+    """Show a list of what is undone."""
+    console.print(heading, style="bold")
+    for line in lines:
+        console.print(f"  {one_line(line)}", markup=False, soft_wrap=True)
+
+
+def show_undo_result(console: Console, request: SagaPreview) -> None:
+    """Show the result of revoking a request."""
+    contact = f"Please contact us with the reference {short_reference(request.id)}."
+    if request.state is None:
+        console.print(one_line(request.why_left_whole or f"Nothing was undone. {contact}"), soft_wrap=True)
+        return
+    if request.state not in UNDONE:
+        console.print(f"Your last request is not fully undone yet. {contact}", soft_wrap=True)
+        return
+    kept = [step.title for step in request.steps if step.prospect is ExpectedOutcome.IRREVERSIBLE]
+    if request.state is SagaState.COMPENSATED:
         outcome = "Your last request is undone."
     elif kept:
         outcome = f"Your last request is undone, except for what can't be: {', '.join(kept)}."
     else:
         outcome = "Your last request is partly undone."
-    money = _money_of(order)
-    console.print(one_line(f"{outcome} You get {money} back." if money else outcome), soft_wrap=True)
-
-
-def _money_of(order: SagaPreview) -> str:
-    return " and ".join(in_major_units(amount, currency) for currency, amount in sorted(order.money.items()) if amount)
-
-
-def _refer_to_operator(console: Console, command: str) -> None:
-    console.print(f"An operator can see why: {command}", style="dim", soft_wrap=True)
+    money = f" You get {' and '.join(request.amounts)} back." if request.amounts else ""
+    console.print(one_line(outcome + money), soft_wrap=True)

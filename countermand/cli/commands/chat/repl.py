@@ -33,11 +33,13 @@ from countermand.agents.chat.store import conversations_of
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.withdrawals import WithdrawnSaga, read_withdrawn_saga, roll_back_open_saga
 from countermand.agents.notices import NoticeRequest, build_notice
+from countermand.agents.plain_words import REFUSALS
 from countermand.cli.commands.chat.display import (
     LiveStepDisplay,
     ask,
     describe,
     show_answer,
+    show_lines,
     show_undo_preview,
     show_undo_result,
 )
@@ -71,10 +73,10 @@ from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import (
     LASTING,
     ApprovalRequest,
+    CauseKind,
     PendingStep,
     SagaReport,
     SagaState,
-    undid_nothing,
 )
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
@@ -86,7 +88,7 @@ from countermand.saga.revocation.selection import NothingToRevoke, Selection
 from countermand.settings import Settings
 from countermand.tools.demo import Simulator, SimulatorState
 
-_KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order; /quit or Ctrl-D exits."
+_KEYS = "Ctrl-C stops and undoes the current turn; /undo takes back your last request; /quit or Ctrl-D exits."
 
 _STOPPING = "Stopping this turn, and undoing what can be undone … (Ctrl-C again exits, and the undo continues)"
 
@@ -233,7 +235,7 @@ class ChatTerminal:
         return NO_EFFECT
 
     def _undo(self) -> int:
-        """Undo the conversation's last order, if the next line confirms that."""
+        """Undo the conversation's last request with an effect, if the next line confirms that."""
         try:
             if open_order := run_in(self._runner, self._read_open_order()):
                 return self._undo_open_order(open_order)
@@ -273,7 +275,7 @@ class ChatTerminal:
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
 
     def _confirms_undo(self) -> bool:
-        return self._yes or confirm(self._console, "Undo this order?")
+        return self._yes or confirm(self._console, "Undo this?")
 
     async def _read_open_order(self) -> WithdrawnSaga | None:
         """The saga that this user's last message has left open, if it can still be rolled back."""
@@ -289,7 +291,7 @@ class ChatTerminal:
 
     def _undo_open_order(self, order: WithdrawnSaga) -> int:
         """Roll back an order that waits for the next message. Only a committed one could be revoked."""
-        self._console.print("Your last order is not final yet.", style="bold")
+        show_lines(self._console, "This undoes all that is not final yet:", [effect.name for effect in order.effects])
         if not self._confirms_undo():
             return NO_EFFECT
         client = self._chat.client
@@ -371,11 +373,10 @@ class ChatTerminal:
         if cause is None:
             return
         # The answer is written for a customer, so it leaves out the text of exceptions and the advice for developers.
-        is_withheld = cause.explanation.rpartition(": ")[2].rstrip(".") not in result.text
-        has_shown_refusal = any(verdict.verdict == "refused" for verdict in result.verdicts)
-        # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback. It then may not
-        # name the cause. But if the policy has refused a call, ``_show_refused`` has already shown that.
-        if is_withheld or (undid_nothing(result.saga) and not has_shown_refusal):
+        words = cause.message.partition(": ")[2] or cause.message
+        has_shown_refusal = cause.kind in REFUSALS and any(each.verdict == "refused" for each in result.verdicts)
+        is_told = words.rstrip(".") in result.text or has_shown_refusal or cause.kind is CauseKind.CANCELLED
+        if cause.advice or not is_told:
             self._console.print(f"cause: {one_line(cause.explanation)}", style="yellow", soft_wrap=True)
 
     def _fail(self, message: str) -> int:

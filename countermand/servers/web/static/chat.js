@@ -4,13 +4,13 @@ import { data } from "./api.js";
 import { app, go, may, newId } from "./app.js";
 import { RECENT, recent } from "./conversations.js";
 import { elements, h, icon } from "./dom.js";
-import { branch, editButton, editForm, isEdited, keepPreviewCurrent, numberOf, remains } from "./edit.js";
+import { branch, editButton, editForm, effectList, isEdited, keepPreviewCurrent, numberOf } from "./edit.js";
 import { draftOf, keepDraft, outboxOf, outgoing, send } from "./outbox.js";
 import { isRevocable, revokeButton } from "./revocations.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
 import { spoken, summary, track } from "./track.js";
-import { badge, stateOf, title } from "./words.js";
+import { badge, capitalized, stateOf, title } from "./words.js";
 
 export const chat = {
   title: (id) => (id ? "Chat" : "New chat"),
@@ -25,7 +25,7 @@ function conversation(id) {
     .sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }))
     .map(([, saga]) => saga);
   const turns = branch(all);
-  const outbox = id ? outboxOf(id, Math.max(0, ...all.map(numberOf))) : [];
+  const outbox = id ? outboxOf(id, all.map((saga) => ({ number: numberOf(saga), said: saga.said }))) : [];
   keepPreviewCurrent(id, turns);
   const running = turns.find((saga) => saga.running);
   const newest = running ?? turns.at(-1);
@@ -44,7 +44,10 @@ function conversation(id) {
       : h(
           "div",
           { class: "turns", "data-key": "turns" },
-          turns.map((saga, place) => turnView(saga, table[`words/${saga.id}`], turns[place + 1], editable && id)),
+          turns.map((saga, place) => [
+            leftByEdit(saga, all, editable),
+            turnView(saga, table[`words/${saga.id}`], turns[place + 1], editable && id),
+          ]),
           outbox.map((message, place) => outgoing(id, message, Boolean(running) || place > 0)),
           editable && newest && !turns.some((saga) => isEdited(saga)) && suggestedReply(id, newest),
         ),
@@ -79,6 +82,32 @@ function examples() {
   );
 }
 
+/** What an edit has not undone. An order that stands keeps its card, although its messages are gone. */
+function leftByEdit({ id, withdrawn }, all, editable) {
+  const remains = withdrawn?.remains ?? [];
+  const standing = new Set(remains.filter((effect) => !effect.is_void).map((effect) => effect.saga));
+  const orders = [...standing].flatMap((saga) => all.findLast(({ transaction }) => transaction === saga) ?? []);
+  const others = remains.filter((effect) => !orders.some(({ transaction }) => transaction === effect.saga));
+  const order = (saga) =>
+    h(
+      "div",
+      { class: "turn-view", "data-key": saga.id },
+      h("p", null, capitalized(saga.summary)),
+      sagaCard(saga),
+      editable && isRevocable(saga) && revokeButton("Revoke …", { id: saga.transaction }, "again"),
+    );
+  return (
+    remains.length > 0 &&
+    h(
+      "section",
+      { class: "remains", "data-key": `remains ${id}` },
+      h("h2", { class: standing.size > 0 ? "warning" : "soft" }, standing.size > 0 && icon("lock"), "Not undone by this edit"),
+      effectList("ul", others),
+      orders.map(order),
+    )
+  );
+}
+
 /** `session` is set if the user can edit the turn now. */
 function turnView(saga, words, next, session) {
   // A saga over several messages is shown once, at the newest.
@@ -88,7 +117,6 @@ function turnView(saga, words, next, session) {
   return h(
     "section",
     { class: "turn-view", "data-key": saga.id },
-    remains("Not undone by this edit", saga.withdrawn?.remains),
     saga.said && h("p", { class: "said" }, saga.said),
     session && saga.text && (isEdited(saga, "Edit") ? editForm(session, saga) : editButton(session, saga, "Edit")),
     saga.steps.length > 0 && !continued && (acted ? sagaCard(saga) : reads(saga)),
@@ -101,7 +129,7 @@ function turnView(saga, words, next, session) {
       h("p", { class: "answer" }, `Since then, it was rolled back: ${saga.cause.message}.`),
     saga.cause?.kind === "revoked" &&
       saga.state.endsWith("compensated") &&
-      h("p", { class: "answer" }, `Since then, this was ${saga.state === "compensated" ? "" : "partly "}undone. `, saga.guidance.remains),
+      h("p", { class: "answer" }, sinceRevoked(saga)),
     // The answer was given before the rollback had ended.
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
@@ -112,6 +140,13 @@ function turnView(saga, words, next, session) {
       !next &&
       (isEdited(saga, "Regenerate") ? editForm(session, saga) : editButton(session, saga, "Regenerate")),
   );
+}
+
+function sinceRevoked(saga) {
+  if (saga.state === "compensated") return "Since then, this was undone.";
+  if (!saga.leaves_only_traces) return `Since then, this was partly undone. ${saga.guidance.remains}`;
+  const left = saga.steps.filter((step) => saga.residuals.some((residual) => residual.step_no === step.no));
+  return `Since then, this was undone, except for what can't be: ${left.map((step) => step.name).join(", ")}.`;
 }
 
 function reads(saga) {
@@ -133,7 +168,7 @@ function sagaCard(saga) {
       h("span", { class: "soft" }, summary(saga)),
       h("a", { href: `/sagas/${saga.transaction}` }, "Details"),
     ),
-    track(saga),
+    track(saga, saga.text),
     saga.state === "compensating" &&
       !saga.running &&
       h("p", { class: "soft" }, "The rollback continues by itself. This page follows it."),

@@ -3,7 +3,7 @@
 import { post } from "./api.js";
 import { act, app, may, newId } from "./app.js";
 import { h, icon } from "./dom.js";
-import { sagaLink, title } from "./words.js";
+import { capitalized, sagaLink, title } from "./words.js";
 
 // The turn whose confirmation is open, with the server's preview.
 let open = null;
@@ -53,8 +53,13 @@ export function editButton(session, saga, label) {
 
 /** The confirmation. */
 export function editForm(session, saga) {
-  const { label, newest, effects, key, busy, problem, refusal } = open;
+  const { label, newest, digest, sagas, key, busy, problem, refusal } = open;
+  const effects = sagas.filter((one) => !one.why_left_whole).flatMap((one) => one.effects);
   const undone = effects.filter((effect) => effect.undo);
+  const lasting = effects.filter((effect) => !effect.undo);
+  const left = sagas.filter((one) => one.why_left_whole);
+  const refunds = sagas.flatMap((one) => one.refunds);
+  const stands = left.length > 0 || lasting.some((effect) => !effect.is_void);
   const close = () => {
     open = null;
     app.refresh();
@@ -64,8 +69,9 @@ export function editForm(session, saga) {
     const text = event.target.elements.text?.value ?? saga.said;
     const sent = Object.assign(open, { busy: "Undoing …", problem: "" });
     app.refresh();
-    const failed = (error) => Object.assign(sent, { busy: "", problem: error.message });
-    await post("edit", { session, turn: numberOf(saga), newest, text }, key).then(close, failed);
+    // The server refuses an edit whose preview is out of date.
+    const failed = (error) => Object.assign(sent, { busy: "", problem: error.message }, error.status && { previewed: "" });
+    await post("edit", { session, turn: numberOf(saga), newest, digest, text }, key).then(close, failed);
     app.refresh();
   };
   return h(
@@ -73,42 +79,35 @@ export function editForm(session, saga) {
     { class: "card editing", "data-key": `edit-${label}`, "aria-label": label, onsubmit: send },
     label === "Edit" &&
       h("textarea", { name: "text", required: true, maxlength: 16000, "aria-label": "Edited message" }, saga.said),
-    h("h2", null, undone.length ? "This undoes, in this order" : "There is nothing to undo"),
-    undone.length > 0 && h("ol", { class: "effects" }, undone.map(line)),
-    remains(
-      "Can't be undone",
-      effects.filter((effect) => !effect.undo),
-    ),
+    h("h2", null, undone.length ? "This undoes, in this order" : left.length ? "Nothing will be undone" : "There is nothing to undo"),
+    effectList("ol", undone),
+    refunds.length > 0 && h("p", null, `You get ${refunds.join(" and ")} back.`),
+    left.map((one) => remains("Stays in effect", one.effects, one.why_left_whole)),
+    lasting.length > 0 && remains("Can't be undone", lasting),
+    stands && h("p", { class: "soft" }, "If your new message asks for any of that again, our staff have to approve it first."),
     (refusal || problem) && h("p", { class: "warning", role: "alert" }, icon("alert"), refusal || problem),
     h(
       "div",
       { class: "controls", "data-key": "controls" },
       h("button", { type: "button", disabled: Boolean(busy), onclick: close }, "Cancel"),
-      h("button", { class: "main", disabled: Boolean(busy || refusal) }, busy || (undone.length ? "Undo and send" : "Send again")),
+      h("button", { class: "main", disabled: Boolean(busy || refusal) }, busy || (undone.length ? "Undo and send" : left.length ? "Keep it and send" : "Send again")),
     ),
   );
 }
 
-/** Effects that an edit leaves. */
-export function remains(heading, effects = []) {
-  return (
-    effects.length > 0 &&
-    h(
-      "div",
-      { class: "remains", "data-key": "remains" },
-      h("h2", { class: "warning" }, icon("lock"), heading),
-      h("ul", { class: "effects" }, effects.map(line)),
-      h("p", { class: "soft" }, "In this conversation, another such call is refused or needs an approval."),
-    )
-  );
+function remains(heading, effects, why) {
+  const head = h("h2", { class: "warning" }, icon("lock"), heading);
+  return h("div", { class: "remains" }, head, effectList("ul", effects), why && h("p", null, why));
 }
 
-function line(effect) {
-  return h(
-    "li",
-    null,
-    h("a", { href: sagaLink(effect.saga) }, title(effect.tool)),
-    h("small", null, effect.undo),
-    may("inspect") && h("code", null, effect.args),
-  );
+/** Effects, each with what its undo does. */
+export function effectList(tag, effects) {
+  const line = (effect) =>
+    h(
+      "li",
+      null,
+      h("a", { href: sagaLink(effect.saga) }, effect.name ? capitalized(effect.name) : title(effect.tool)),
+      may("inspect") && [h("small", null, effect.undo), h("code", null, `${effect.tool} ${effect.args}`)],
+    );
+  return effects.length > 0 && h(tag, { class: "effects" }, effects.map(line));
 }

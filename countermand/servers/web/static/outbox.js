@@ -5,8 +5,12 @@ import { NO_RESPONSE, post } from "./api.js";
 import { app, newId } from "./app.js";
 import { h, icon } from "./dom.js";
 
+const OVERTAKEN = "This message has not arrived, and the conversation has gone on without it.";
+
 // The keys of the messages whose requests are under way.
 const sending = new Set();
+// The number of the newest turn that each conversation has shown.
+const shownTurns = new Map();
 let lastRequest = Promise.resolve();
 
 /** A conversation's unsent text. */
@@ -19,33 +23,58 @@ export function keepDraft(session, text) {
   sessionStorage.setItem(`draft ${session}`, text);
 }
 
+/** Each has its `key` and `text`, the turn `after` which it was sent, and then its own `turn` or a `problem`. */
+function messagesOf(session) {
+  return JSON.parse(sessionStorage.getItem(`outbox ${session}`)) ?? [];
+}
+
 function change(session, changed) {
-  const messages = changed(JSON.parse(sessionStorage.getItem(`outbox ${session}`)) ?? []);
+  const messages = changed(messagesOf(session));
   sessionStorage.setItem(`outbox ${session}`, JSON.stringify(messages));
   return messages;
 }
 
-/** The messages that come after a conversation's `newest` turn. */
-export function outboxOf(session, newest) {
-  return change(session, (messages) => messages.filter(({ turn }) => !turn || turn > newest));
+/** The messages that a conversation does not show yet, given the number and the text of each of its turns. */
+export function outboxOf(session, turns) {
+  const newest = Math.max(0, ...turns.map(({ number }) => number));
+  // A message whose response was lost may have arrived all the same.
+  const hasArrived = (one) => hasFailed(one) && turns.some(({ number, said }) => number > one.after && said === one.text);
+  const waits = (one) => (one.turn ? one.turn > newest : !hasArrived(one));
+  shownTurns.set(session, Math.max(newest, shownTurns.get(session) ?? 0));
+  return change(session, (messages) => messages.filter(waits));
 }
 
 function hasFailed({ key, turn }) {
   return !turn && !sending.has(key);
 }
 
-/** Send a message. One that has failed may have arrived, so the same text keeps its key, and takes effect once. */
+/** Whether a message has failed, and the conversation has not gone on since. A later "yes" answers another question. */
+function canBeRepeated(session, message) {
+  return hasFailed(message) && message.after >= newestKnown(session);
+}
+
+function newestKnown(session) {
+  return Math.max(shownTurns.get(session) ?? 0, ...messagesOf(session).map(({ turn }) => turn ?? 0));
+}
+
+/** Send a message. One that has failed may have arrived, so its repeat keeps its key, and takes effect once. */
 export async function send(session, text) {
-  const key = outboxOf(session, 0).find((one) => hasFailed(one) && one.text === text)?.key ?? newId("turn");
-  change(session, (messages) => [...messages.filter((one) => one.key !== key), { key, text }]);
+  const failed = messagesOf(session).find((one) => one.text === text && canBeRepeated(session, one));
+  const key = failed?.key ?? newId("turn");
+  const update = (fields) => change(session, (messages) => messages.map((one) => (one.key === key ? { ...one, ...fields } : one)));
+  const isReplaced = (one) => hasFailed(one) && one.text === text;
+  change(session, (messages) => [...messages.filter((one) => !isReplaced(one)), { key, text, after: failed?.after ?? newestKnown(session) }]);
   sending.add(key);
   app.refresh();
   // One request at a time, so that the messages keep their order.
-  lastRequest = lastRequest.then(() => post("say", { session, text }, key)).catch((error) => ({ problem: error.message }));
-  const { turn, problem } = await lastRequest;
-  sending.delete(key);
-  change(session, (messages) => messages.map((one) => (one.key === key ? { ...one, turn, problem } : one)));
-  app.refresh();
+  lastRequest = lastRequest.then(async () => {
+    if (!failed) update({ after: newestKnown(session) });
+    const { turn, problem } = await post("say", { session, text }, key).catch((error) => ({ problem: error.message }));
+    sending.delete(key);
+    update({ turn, problem });
+    app.refresh();
+  });
+  await lastRequest;
 }
 
 /** A message of the outbox, with what has become of it. */
@@ -63,9 +92,10 @@ export function outgoing(session, message, isQueued) {
       ? h(
           "div",
           { class: "controls", "data-key": "failed" },
-          h("p", { class: "warning", role: "alert" }, icon("alert"), problem ?? NO_RESPONSE),
+          h("p", { class: "warning", role: "alert" }, icon("alert"), canBeRepeated(session, message) ? (problem ?? NO_RESPONSE) : OVERTAKEN),
           h("button", { type: "button", onclick: dismiss }, "Dismiss"),
-          h("button", { type: "button", class: "main", onclick: () => send(session, text) }, "Try again"),
+          canBeRepeated(session, message) &&
+            h("button", { type: "button", class: "main", onclick: () => send(session, text) }, "Try again"),
         )
       : h("p", { class: "soft" }, !turn ? "Sending …" : isQueued ? "Queued" : "Sent"),
   );

@@ -5,7 +5,7 @@ import { act, app, go, listed, may, showMore } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
 import { amounts, cause, query } from "./overview.js";
-import { STATES, count, moment, sagaLink, title } from "./words.js";
+import { STATES, capitalized, count, moment, sagaLink, title } from "./words.js";
 
 const PROSPECTS = {
   undo: ["Will be undone", "undo", "back"],
@@ -17,6 +17,7 @@ const PROSPECTS = {
   not_found: ["Changed or undone since", "bad", "alert"],
   undone: ["Undone", "undo", "back"],
   not_undone: ["Not undone", "bad", "alert"],
+  partly_compensated: ["Undone, with remains", "calm", "back"],
 };
 
 const HEADINGS = {
@@ -236,10 +237,11 @@ function card(saga) {
     h("header", null, h("h3", null, h("a", { href: sagaLink(saga.id) }, saga.summary || saga.id)), badgeOf(saga.outcome)),
     facts.length > 0 && h("p", { class: "soft" }, facts.join(" · ")),
     steps.length > 0 && h("ul", { class: "effects" }, steps.map((step) => stepLine(step, saga.outcome, failureOf(step)))),
+    !may("inspect") && saga.why_left_whole && h("p", null, saga.why_left_whole),
   );
 }
 
-function stepLine({ call, prospect, note, values, is_undone: isUndone }, outcome, failure) {
+function stepLine({ call, name, prospect, note, values, is_undone: isUndone }, outcome, failure) {
   const isForecast = isUndone === undefined;
   const shown = isForecast ? prospect : isUndone ? "undone" : "not_undone";
   const json = (value) => JSON.stringify(value ?? null);
@@ -250,7 +252,7 @@ function stepLine({ call, prospect, note, values, is_undone: isUndone }, outcome
   return h(
     "li",
     null,
-    h("strong", null, title(call.split("(")[0])),
+    h("strong", null, name && !may("inspect") ? capitalized(name) : title(call.split("(")[0])),
     " ",
     shown !== outcome && badgeOf(shown),
     may("inspect") && [

@@ -3,7 +3,7 @@
 import { may } from "./app.js";
 import { h, icon } from "./dom.js";
 import { approvalForm, isChoice, titleOfCall } from "./approvals.js";
-import { between, count, duration, fields, moment, ordinal, title } from "./words.js";
+import { between, capitalized, count, duration, fields, moment, ordinal, stateOf, title } from "./words.js";
 
 const PROBED = {
   landed: "a probe found its effect",
@@ -25,33 +25,37 @@ const REMAINS = {
 
 const UNDONE = new Set(["done", "noop", "unclear", "failed"]);
 
-/** The track of a saga. */
-export function track(saga) {
+/** The track of a saga. It does not repeat why the saga has failed, if the `answer` below it tells that. */
+export function track(saga, answer = "") {
   if (!saga.steps.length) return null;
   const undos = saga.steps.filter((step) => UNDONE.has(step.undo.state) || step.undo.started);
   const reached = Math.min(...undos.map((step) => step.no));
-  const back = undos.length > 0 || saga.state === "compensating" || saga.state === "compensated";
+  const back = undos.length > 0 || ["compensating", "compensated"].includes(stateOf(saga));
   const pivot = saga.steps.find((step) => step.effect === "irreversible" && ["done", "unknown"].includes(step.outcome));
+  const isTold = (message) => message && answer.includes(message.replace(/\.$/, ""));
+  // A turn that has failed is answered with a notice, or by an agent that has read the refusal. Staff may need more.
+  const isAnswered = answer && !["open", "committed"].includes(saga.ending) && saga.cause?.kind !== "revoked";
+  const hasToldCause = isAnswered && (!may("inspect") || isTold(saga.cause?.message.replace(/^\S+: /, "")));
   return h(
     "ol",
     { class: ["track", back && "back"], "aria-label": "Steps and their undos" },
     h("li", { class: "heads", "aria-hidden": "true" }, h("span", null, "Do"), h("span", null, "Undo")),
     saga.steps.map((step) => [
       step === pivot && h("li", { class: "pivot", "data-key": "pivot" }, h("span", null, "Point of no return")),
-      row(step, back, reached, saga),
+      row(isTold(step.message) ? { ...step, message: "" } : step, back, reached, saga),
     ]),
     back || saga.cause?.kept
-      ? h("li", { class: "turn", "data-key": "turn" }, h("p", null, cause(saga)))
+      ? h("li", { class: "turn", "data-key": "turn" }, h("p", null, cause(saga, hasToldCause)))
       : saga.state === "committed" &&
           h("li", { class: "end", "data-key": "end" }, h("p", null, icon("check"), "Committed")),
   );
 }
 
-function cause(saga) {
-  if (saga.cause?.kept) return [h("strong", null, "Not completed, finished calls kept: "), saga.cause.message];
-  const word = saga.cause?.kind === "revoked" ? "Revoked: " : saga.state === "compensated" ? "Rolled back: " : "Stopped: ";
-  if (saga.cause) return [h("strong", null, word), saga.cause.message];
-  return "Rolled back";
+function cause(saga, isTold) {
+  if (!saga.cause) return "Rolled back";
+  const ending = saga.cause.kind === "revoked" ? "Revoked" : saga.state === "compensated" ? "Rolled back" : "Stopped";
+  const word = saga.cause.kept ? "Not completed, finished calls kept" : ending;
+  return isTold ? h("strong", null, word) : [h("strong", null, `${word}: `), saga.cause.message];
 }
 
 function row(step, back, reached, saga) {
@@ -113,6 +117,8 @@ function doing(step) {
 
 function doCell(step) {
   const [word, tone] = doing(step);
+  // Staff know the tools. A customer knows what they have asked for.
+  const name = !may("inspect") && step.name;
   const notes = [
     tone === "finished" ? null : word,
     step.attempts > 1 && `${ordinal(step.attempts)} attempt`,
@@ -122,9 +128,9 @@ function doCell(step) {
   return h(
     "span",
     { class: "do" },
-    h("span", { class: "name" }, titleOfCall(step.tool), tone === "finished" && h("span", { class: "unseen" }, ", done")),
+    h("span", { class: "name" }, name ? capitalized(name) : titleOfCall(step.tool), tone === "finished" && h("span", { class: "unseen" }, ", done")),
     step.money && h("span", { class: "money" }, step.money),
-    step.about && h("small", { class: "about" }, step.about),
+    !name && step.about && h("small", { class: "about" }, step.about),
     step.returned && h("small", { class: "about" }, `Returned ${step.returned}`),
     notes.length > 0 && h("small", null, notes.join(" · ")),
   );

@@ -17,10 +17,16 @@ export const STATES = {
 
 const OF_TURNS = { kept_open: ["Not final yet", "do", "arrow"] };
 
-/** A saga's state, where "committed" means that it had an effect. */
+/** A saga's state as people take it: "committed" and "rolled back" mean that it had an effect. */
 export function stateOf(saga) {
   if (saga.state === "open" && saga.ending === "open") return "kept_open";
+  if (saga.leaves_only_traces) return "revoked";
+  if (saga.state === "compensated" && saga.steps?.length && saga.steps.every(hadNoEffect)) return "no_effect";
   return saga.state === "committed" && ["no_effect", "undeclared"].includes(saga.ending) ? saga.ending : saga.state;
+}
+
+function hadNoEffect({ effect, outcome, undo }) {
+  return effect === "read" || (outcome === "refused" && undo.state === "none");
 }
 
 /** A saga's state as a small label. */
@@ -29,10 +35,14 @@ export function badge(state) {
   return h("span", { class: ["badge", tone] }, icon(sign), text);
 }
 
+/** A text with its first letter as a capital. */
+export function capitalized(words) {
+  return words.charAt(0).toUpperCase() + words.slice(1);
+}
+
 /** reserve_stock as "Reserve stock". */
 export function title(name) {
-  const words = name.replaceAll("_", " ").trim();
-  return words.charAt(0).toUpperCase() + words.slice(1);
+  return capitalized(name.replaceAll("_", " ").trim());
 }
 
 /** A duration in milliseconds. */

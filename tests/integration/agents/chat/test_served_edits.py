@@ -12,7 +12,16 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Call, Countermand, IdempotencyError, KeepOpenMiddleware, compensable, irreversible
+from countermand import (
+    Call,
+    Countermand,
+    IdempotencyError,
+    KeepOpenMiddleware,
+    Money,
+    Policy,
+    compensable,
+    irreversible,
+)
 from countermand.agents import TurnResult
 from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
 from countermand.agents.chat.served_graph import ServedGraph
@@ -94,6 +103,39 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     await decide_approval(chat.client, (await asked())[0], granted=False, by="grace")
     await chat.result(ticket)
     assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
+
+
+@pytest.mark.parametrize("costs_money", [False, True])
+async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_costs_nothing(
+    sagas: Countermand, desk: Desk, *, costs_money: bool
+) -> None:
+    sent: list[str] = []
+
+    @irreversible(approval="never", price=(lambda _: Money(amount=500, currency="usd")) if costs_money else "free")
+    def deliver(what: str) -> None:
+        """Deliver it."""
+        sent.append(what)
+
+    async with Countermand(desk.book, deliver, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        served = own.serve(clerk_with(desk.book, deliver, model=Obedient(script=())), name="travel")
+        chat = await chat_with(own, served, "book:Rome deliver:ticket")
+        editing = await PendingMessageEdit.read(chat, 1)
+        ticket = await editing.send(SendMessageRequest(text="book:Paris deliver:ticket"), actor="user")
+
+        async for report in chat.watch(ticket):
+            for request in () if isinstance(report, str) else report.approvals:
+                await decide_approval(chat.client, request.id, granted=False, by="grace")
+
+    assert (sent, desk.booked) == ((["ticket"], []) if costs_money else (["ticket", "ticket"], ["Paris"]))
+
+
+async def test_the_preview_of_an_edit_says_that_an_order_needs_a_second_person(own: Countermand, desk: Desk) -> None:
+    agent = own.wrap(clerk_with(desk.book, model=Obedient(script=())), policy=Policy(four_eyes=True))
+    chat = await chat_with(own, own.serve(agent, name="strict"), "book:Rome")
+
+    (order,) = (await PendingMessageEdit.read(chat, 1)).sagas
+
+    assert (order.is_undoable, "only our staff can undo it" in order.why_left_whole) == (False, True)
 
 
 async def test_an_edit_is_finished_although_its_client_dies(sagas: Countermand, desk: Desk) -> None:

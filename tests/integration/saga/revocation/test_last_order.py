@@ -175,6 +175,21 @@ def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk:
     assert desk.booked == ["hotel"]
 
 
+def test_undo_at_the_terminal_names_only_what_it_undoes(
+    desk: Desk, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
+    with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:
+        served = sagas.serve(create_agent(Obedient(script=()), [desk.book]), name="desk")
+        chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
+        terminal = ChatTerminal(runner, chat, None, settings=settings, user="ada", yes=True, as_json=False)
+
+        terminal.say_all(["book:bike", "book:helmet", "/undo"])
+
+    assert 'your last request, and none before it:\n  "book (helmet)" will be undone\n' in capsys.readouterr().out
+    assert desk.booked == ["bike"]
+
+
 def test_undo_at_the_terminal_rolls_back_its_users_open_order(desk: Desk, tmp_path: Path) -> None:
     name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
     with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:

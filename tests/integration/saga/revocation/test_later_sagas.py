@@ -407,7 +407,9 @@ def test_a_fork_that_undoes_leaves_what_another_thread_relies_on(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("message", ["/undo", "revoke_transaction:"])
-def test_a_chat_leaves_what_another_saga_relies_on(shop: Shop, message: str) -> None:
+def test_a_chat_leaves_what_another_saga_relies_on(
+    shop: Shop, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     sagas = shop.sagas
     with asyncio.Runner() as runner:
         served = sagas.serve(_agent_of(shop), name="desk")
@@ -421,6 +423,7 @@ def test_a_chat_leaves_what_another_saga_relies_on(shop: Shop, message: str) -> 
         terminal.say_all([message])
 
     assert shop.provider.subscriptions == {"news"}
+    assert "".join(capsys.readouterr()).count("is in use by a later order. Please contact us with") == 1
 
 
 def test_a_step_with_only_a_probe_is_unchecked_for_every_reader(shop: Shop) -> None:

@@ -11,6 +11,11 @@ from tests.support.servers.web_servers import with_policy
 from tests.support.servers.web_shop import Shop
 
 
+async def previewed(desk: Shop, edit: JsonObject, *caller: str) -> JsonObject:
+    preview = await desk.post("/api/edit/check", {"session": edit["session"], "turn": edit["turn"]}, *caller)
+    return edit | {"digest": preview.json()["digest"]}
+
+
 async def test_a_customer_undoes_only_what_the_agent_would_undo_unasked(shop: Shop) -> None:
     policy = Policy(approvals={"revoke_transaction": "always"})
     async with (
@@ -27,7 +32,10 @@ async def test_a_customer_undoes_only_what_the_agent_would_undo_unasked(shop: Sh
         assert (await desk.post("/api/edit", edit)).status_code == 403
         assert await served.world.active_effects() == placed != []
 
-        await desk.turn_of(await desk.post("/api/edit", edit, "operator-own"))
+        unseen = await desk.post("/api/edit", edit, "operator-own")
+        assert ("nothing was undone or sent" in unseen.text, await served.world.active_effects()) == (True, placed)
+
+        await desk.turn_of(await desk.post("/api/edit", await previewed(desk, edit, "operator-own"), "operator-own"))
     assert {effect.provider for effect in await served.world.active_effects()} <= {"mail"}
 
 
@@ -42,7 +50,7 @@ async def test_an_edit_with_a_card_number_is_refused_before_it_undoes_anything(s
         placed = await served.world.active_effects()
         edit: JsonObject = {"session": "typed", "turn": 1, "newest": 2, "text": "pay with 4242 4242 4242 4242"}
 
-        refused = await desk.post("/api/edit", edit)
+        refused = await desk.post("/api/edit", await previewed(desk, edit))
 
         assert (refused.status_code, "seems to have a card number" in refused.text) == (422, True)
         assert await served.world.active_effects() == placed != []

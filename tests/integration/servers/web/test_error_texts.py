@@ -1,5 +1,6 @@
 """The page's topics have a provider's error for staff, and a plain notice for the customer."""
 
+from countermand.saga.model.ids import short_reference
 from tests.support.servers.web_shop import Shop
 
 
@@ -13,4 +14,4 @@ async def test_a_customer_reads_a_notice_where_an_operator_reads_the_error(shop:
     for topic in (f"saga:{saga}", "sagas:"):
         assert await shop.sees("operator-other", topic, error)
         assert not await shop.sees("customer-own", topic, error)
-        assert await shop.sees("customer-own", topic, f"(reference: {saga})")
+        assert await shop.sees("customer-own", topic, f"(reference: {short_reference(saga)})")

@@ -78,12 +78,12 @@ async def test_the_preview_of_an_edit_follows_a_revocation(page: Page, served: S
     ticket = await served.say(served.order())
     await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
     await page.get_by_role("button", name="Edit").click()
-    await expect(page.locator(".editing ol")).to_contain_text("Capture payment")
+    await expect(page.locator(".editing ol")).to_contain_text("Payment")
 
     await revoke(served.client, ticket.saga_id, by="bob", actor="operator:bob", reason="fraud", scope=TenantScope())
 
     await expect(page.locator(".editing")).to_contain_text("There is nothing to undo")
-    await expect(page.get_by_text("this was partly undone. Not undone: Send confirmation.")).to_be_visible()
+    await expect(page.get_by_text("this was undone, except for what can't be: confirmation e-mail.")).to_be_visible()
     await look(page, tmp_path / "edit")
     await page.get_by_role("button", name="Cancel").press("Enter")
     await expect(page.get_by_label("Your message")).to_be_focused()

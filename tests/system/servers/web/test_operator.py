@@ -264,10 +264,10 @@ async def test_the_figures_of_a_revocation_follow_the_decisions(page: Page, serv
     await served.world.clear_faults()
     await page.locator(".prospects a").click()
     await page.get_by_role("button", name="Undo again").click()
-    await expect(page.locator(".head .badge")).to_have_text("Partly undone")
+    await expect(page.locator(".head .badge")).to_have_text("Revoked")
     await page.go_back()
 
-    await expect(page.locator(".figures")).to_have_text("Partly undone1Money returned85.00 USD")
+    await expect(page.locator(".figures")).to_have_text("Undone, with remains1Money returned85.00 USD")
     await look(page, tmp_path / "report")
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
 

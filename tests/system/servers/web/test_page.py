@@ -71,7 +71,7 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     assert len(await served.world.active_effects()) > 0
 
 
-async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
+async def test_an_edit_undoes_the_order_and_places_the_corrected_one(
     page: Page, served: Served, tmp_path: Path
 ) -> None:
     async def photograph(name: str, part: str) -> None:
@@ -91,8 +91,8 @@ async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     await expect(page.locator(".track .end")).to_have_text("Committed")
 
     await page.get_by_role("button", name="Edit").first.click()
-    await expect(page.locator(".editing ol li").first).to_contain_text("Capture payment")
-    await expect(page.locator(".editing .remains li")).to_contain_text("Send confirmation")
+    await expect(page.locator(".editing ol li").first).to_contain_text("Payment")
+    await expect(page.locator(".editing .remains li")).to_contain_text("Confirmation e-mail")
     await page.get_by_label("Edited message").fill(ORDER.format("paris"))
     await photograph("edit", ".editing")
     assert await hosts() == ["rome"]
@@ -101,18 +101,15 @@ async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     assert [effect.provider for effect in await served.world.active_effects() if effect.provider != "mail"] == []
 
     await page.get_by_role("button", name="Yes, place it").click()
-    await expect(page.locator(".approval")).to_contain_text("send_confirmation")
-    assert (await served.world.operations()).count("mail.send") == 1
-    await page.get_by_role("button", name="Approve").click()
     await expect(page.locator(".track .end")).to_have_text("Committed")
-    assert await hosts() == ["paris"]
+    assert (await hosts(), (await served.world.operations()).count("mail.send")) == (["paris"], 2)
 
     await served.world.fault("dns.unregister", "decline")
     await page.get_by_role("button", name="Regenerate").click()
     await expect(page.locator(".editing")).to_be_visible()
     await photograph("regenerate", ".editing")
     await page.get_by_role("button", name="Undo and send").click()
-    await expect(page.locator(".turn-view > .remains").last).to_contain_text("Register domain route")
+    await expect(page.locator(".turns > .remains").last).to_contain_text("Register domain route")
     # The order's reservation is not undone yet, so the very same one is refused, as it is under ``invoke``.
     await expect(page.locator(".turn-view").last).to_contain_text("may still be in effect")
     await photograph("remains", ".remains")
@@ -274,7 +271,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await page.get_by_role("button", name="Revoke 1 order").click()
     await expect(page.get_by_role("heading", name="Report")).to_be_visible()
     await page.locator(".prospects a").click()
-    await expect(page.locator(".head .badge")).to_have_text("Partly undone")
+    await expect(page.locator(".head .badge")).to_have_text("Revoked")
     await expect(page.get_by_text("Not undone: Send confirmation")).to_be_visible()
     await expect(page.locator("[data-key=step-2] .undo.done")).to_contain_text("Undone")
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}

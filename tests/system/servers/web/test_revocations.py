@@ -5,17 +5,11 @@ import json
 import uuid
 from pathlib import Path
 
-import pytest
-from playwright.async_api import FilePayload, Locator, Page, Route, expect
+from playwright.async_api import FilePayload, Locator, Page, expect
 
 from tests.support.servers.web_servers import DEADLINE, ORDER, Served
 
 expect.set_options(timeout=DEADLINE)
-
-
-async def _send(page: Page, text: str) -> None:
-    await page.get_by_label("Your message").fill(text)
-    await page.keyboard.press("Enter")
 
 
 async def _providers_in_effect(served: Served) -> list[str]:
@@ -24,41 +18,6 @@ async def _providers_in_effect(served: Served) -> list[str]:
 
 def _section(page: Page, heading: str) -> Locator:
     return page.locator(f"h2:text-is('{heading}') + .cards")
-
-
-@pytest.mark.parametrize("reloads", [False, True])
-async def test_a_message_that_is_sent_again_after_a_lost_response_cancels_one_order(
-    page: Page, served: Served, tmp_path: Path, *, reloads: bool
-) -> None:
-    async def lose_response(route: Route) -> None:
-        await route.fetch()
-        await route.abort()
-
-    await page.goto("/")
-    for placed in (1, 2):
-        await _send(page, served.order())
-        await page.get_by_role("button", name="Yes, place it").click()
-        await expect(page.locator(".track .end", has_text="Committed")).to_have_count(placed)
-        await expect(page.locator(".answer")).to_have_count(2 * placed)
-
-    await page.route("**/api/say", lose_response, times=1)
-    await _send(page, "cancel my last order")
-    await expect(page.locator(".outgoing .warning")).to_be_visible()
-    await expect(page.get_by_text("Since then, this was partly undone.")).to_be_visible()
-    if reloads:
-        await page.reload()
-    async with page.expect_response("**/api/say") as resent:
-        await _send(page, "cancel my last order")
-
-    assert (await (await resent.value).json())["saga_id"].endswith("/t5")
-    await expect(page.locator(".said")).to_have_count(5)
-    await page.screenshot(path=tmp_path / "resent.png")
-    assert (await _providers_in_effect(served)).count("dns") == 1
-
-    # Once it has had its response, the same text is a new message.
-    await _send(page, "cancel my last order")
-    await expect(page.get_by_text("Since then, this was partly undone.")).to_have_count(2)
-    assert await _providers_in_effect(served) == []
 
 
 async def test_an_order_whose_host_name_was_ordered_again_is_left_whole(

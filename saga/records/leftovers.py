@@ -1,0 +1,40 @@
+"""What a revocation leaves of an order that is undone all the same, such as its confirmation e-mail."""
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
+from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, SagaState
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import CallOutcome, EffectKind
+
+
+def is_mere_trace(step: RecordedStep, tools: Toolset) -> bool:
+    """Whether a step can't be undone, but has no price and has moved no money. It is void once its order is undone."""
+    tool = tools.find(step.tool)
+    if tool is None or tool.effect is not EffectKind.IRREVERSIBLE or step.outcome is not CallOutcome.DONE:
+        return False
+    return tool.price is None and not amounts_by_step([step])
+
+
+class _EndedSaga(Protocol):
+    """A saga as its record, or a reader of its ledger, has it."""
+
+    @property
+    def state(self) -> SagaState | None: ...
+    @property
+    def cause(self) -> RollbackCause | None: ...
+    @property
+    def residuals(self) -> Sequence[Residual]: ...
+    @property
+    def steps(self) -> Sequence[RecordedStep]: ...
+
+
+def leaves_only_traces(saga: _EndedSaga, tools: Toolset) -> bool:
+    """Whether a saga was revoked, and is ``partly_compensated`` only for such steps. People then read "revoked"."""
+    cause = saga.cause
+    if saga.state is not SagaState.PARTLY_COMPENSATED or cause is None or cause.kind is not CauseKind.REVOKED:
+        return False
+    traces = {step.no for step in saga.steps if is_mere_trace(step, tools)}
+    left = {residual.step_no for residual in saga.residuals}
+    return bool(left) and left <= traces and not cause.undeclared
