@@ -180,8 +180,8 @@ class CustomerChoice(FrozenModel):
     principal: Principal
 
     @classmethod
-    def about(cls, kept: CustomerNotice, *, goes_on: bool, is_irreversible: bool) -> CustomerChoice:
-        """Ask about the effects that remain according to a notice."""
+    def about(cls, kept: CustomerNotice, *, goes_on: bool, is_irreversible: bool, in_text: bool) -> CustomerChoice:
+        """Ask about the effects that remain according to a notice. Unless the answer is ``in_text``, it is a button."""
         opening = "A part of your request could not be done"
         sentences = [
             _as_sentence(f"{opening}: {kept.reason}" if kept.reason else opening),
@@ -189,7 +189,8 @@ class CustomerChoice(FrozenModel):
             f"Done so far: {_listed(kept.remaining)}." if kept.remaining else "",
             "Some of that can't be undone." if is_irreversible else "",
             "Shall I go on with the rest?" if goes_on else "Shall I keep that?",
-            f"Please answer yes to {'go on' if goes_on else 'keep it'}, or no to undo it.",
+            "Please answer yes or no." if in_text else "",
+            "A no undoes it.",
         ]
         return cls(
             reason=kept.reason,

@@ -204,8 +204,8 @@ class _FaultCheck:
                 rollback = Finding(
                     problem=f"the plain graph keeps {write.description}, and the wrapped one does not: {cause.message}",
                     advice=_how_to_pass_breakpoint(self.first)
-                    or "If a refused call is not essential, declare its tool with optional=True. If the rollback "
-                    "is intended, check a conversation that commits, or a recording of this one.",
+                    or "If a refused call is not essential, declare its tool with optional=True or 'ask'. If the "
+                    "rollback is intended, check a conversation that commits, or a recording of this one.",
                 )
                 if self.driver.is_scripted:
                     return RunReport(name=_PLAIN, finding=rollback)

@@ -63,7 +63,7 @@ async def _choice(transaction: Transaction, refused: CallRecord, *, goes_on: boo
     request = NoticeRequest(report=report, principal=saga.start.principal, thread_id=transaction.threads.first_id)
     notice = build_notice(request, await calls_of(transaction, report))
     has_pivot = any(effect.is_pivot for effect in transaction.calls.effects())
-    return CustomerChoice.about(notice, goes_on=goes_on, is_irreversible=has_pivot)
+    return CustomerChoice.about(notice, goes_on=goes_on, is_irreversible=has_pivot, in_text=transaction.asks_in_text)
 
 
 async def ask_at_end(transaction: Transaction, *, takes_words: bool) -> Interrupt | None:
