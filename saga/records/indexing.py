@@ -74,7 +74,8 @@ async def index_newest_facts(client: Client, database: RecordDatabase) -> None:
 
 async def _price_with_own_tools(client: Client, database: RecordDatabase) -> bool:
     """Derive some facts again whose money a process without their tools could not read. Returns whether any changed."""
-    lacking = await database.rows(select(FactsRow.lacks_tool).where(FactsRow.lacks_tool.is_not(None)).distinct())
+    # With IS NOT NULL, SQLite would scan the whole index.
+    lacking = await database.rows(select(FactsRow.lacks_tool).where(FactsRow.lacks_tool > "").distinct())
     known = [tool for (tool,) in lacking if tool and tools_of(client).find(tool)]
     records = select(FactsRow.record).where(FactsRow.lacks_tool.in_(known)).limit(_AT_ONCE)
     return bool(known) and await _derive_facts(client, database, records)

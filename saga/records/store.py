@@ -225,6 +225,8 @@ class SagaRecordStore(ClosedSagaStore):
 
     async def with_text(self, client: Client, text: str, saga_ids: Collection[str]) -> set[SagaName]:
         """Return those of some sagas that have all words of a text."""
+        if not saga_ids:
+            return set()
         query = select(RecordRow.saga, RecordRow.execution).where(RecordRow.saga.in_(saga_ids))
         rows = await self.database.rows(query.where(*statements.has_words(await self._digests_of(client, text))))
         return {SagaName(*row) for row in rows}

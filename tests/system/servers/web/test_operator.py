@@ -239,6 +239,8 @@ async def test_a_cancelled_batch_runs_again_and_its_line_is_found(page: Page, se
         return "cloud.create_cluster" in await served.world.operations()
 
     await until(has_begun)
+    await expect(page.locator(".lines .badge")).to_have_text(["Running", "Queued"])
+    await expect(page.locator(".line-id").first).to_contain_text("счёт №7")
     await page.get_by_role("button", name="Cancel and undo").click()
     await expect(page.locator(".legend")).to_contain_text("1 rolled back")
     await look(page, tmp_path / "cancelled")

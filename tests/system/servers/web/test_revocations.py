@@ -50,6 +50,21 @@ async def test_an_order_whose_host_name_was_ordered_again_is_left_whole(
     assert await _providers_in_effect(served) == []
 
 
+async def test_a_revocation_names_the_provider_that_it_cannot_ask(page: Page, served: Served) -> None:
+    ticket = await served.say(served.order())
+    await page.goto(f"/sagas/{ticket.saga_id}")
+    await page.get_by_role("button", name="Revoke this order").click()
+    await expect(page.get_by_role("heading", name="Preview")).to_be_visible()
+
+    async with served.world.outage():
+        await page.get_by_role("button", name="Revoke 1 order").click()
+        await expect(page.locator(".causes")).to_contain_text("Capture payment Its provider does not answer")
+
+    await expect(page.get_by_role("heading", name="Report")).to_be_visible()
+    await expect(page.locator(".causes")).to_have_count(0)
+    assert await _providers_in_effect(served) == []
+
+
 async def test_a_report_shows_which_steps_a_failed_undo_has_left(page: Page, served: Served, tmp_path: Path) -> None:
     lines = "\n".join(json.dumps({"id": line, "text": served.order()}) for line in ("l1", "l2"))
     await page.goto("/batches")
