@@ -48,7 +48,7 @@ class _NextTurnState(FrozenModel):
 
     Attributes:
         said: How many messages the conversation has had, with those that were dropped.
-        earlier_text: The end of what the user has written since the last turn that has made a call.
+        earlier_text: The end of what the user has written since the last turn with an effect or a failure.
         thread: The graph's checkpoint at the end of the last committed turn.
         seen: What the policy remembers.
         remaining_tools: The tools with an effect that an edit could not undo, and that is not void.
@@ -163,7 +163,7 @@ class TurnTranscript:
             # Files are kept only if a model responded. A file that its provider rejects would fail every later turn.
             said = user_message(self.turn) if result.usage else HumanMessage(self.turn.text)
             written = f"{self.turn.earlier_text}\n{self.turn.text}".strip()[-_EARLIER_CHARACTERS:]
-            earlier_text = "" if result.saga.steps else written
+            earlier_text = written if result.no_effect else ""
             after = self.conversation.adding(
                 [said, *result.conversation], earlier_text=earlier_text, thread=result.thread, seen=result.session_state
             )

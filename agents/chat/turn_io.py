@@ -62,7 +62,7 @@ class TurnInput(FrozenModel):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     Attributes:
-        earlier_text: The user's messages since the last turn that has made a call. An order is found by these too.
+        earlier_text: The user's messages since the last effect or failure. A search finds an order by these too.
         message_id: Where a conversation's message is stored, with its files. Its session makes the turn's first run.
         turn_id: That of the message's ticket.
         session: The conversation's id; None for a line of a batch.
