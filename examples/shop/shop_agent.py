@@ -5,6 +5,7 @@ import os
 
 from langchain.agents import create_agent
 from langchain.agents.middleware import ToolRetryMiddleware
+from shop_consent import CommandMiddleware
 from shop_stub import Clerk
 from shop_tools import READS, WRITES
 
@@ -15,6 +16,6 @@ PROMPT = "You take orders for a shop. Call one tool at a time. Order or pay only
 model = os.environ.get("SHOP_MODEL") or Clerk()
 # The saga recovers only its steps. Without this, one failed read would roll the order back.
 retry_reads = ToolRetryMiddleware(tools=[read.__name__ for read in READS], max_retries=4, on_failure="error")
-graph = create_agent(model, [*READS, *WRITES], system_prompt=PROMPT, middleware=[retry_reads])
+graph = create_agent(model, [*READS, *WRITES], system_prompt=PROMPT, middleware=[CommandMiddleware(), retry_reads])
 sagas = Countermand(name="shop")
 agent = sagas.wrap(graph, policy=Policy(all_or_none=(("pay_cart", "check_out"),)))

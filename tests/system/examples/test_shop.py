@@ -78,6 +78,12 @@ async def test_a_declined_card_costs_neither_the_cart_nor_the_coupon(customer: C
     assert (customer.cart, customer.orders) == ({}, [({"lamp": 2, "rug": 1}, [15300])])
 
 
+async def test_only_a_command_orders_or_pays(customer: Customer) -> None:
+    await customer.say("2 lamps", "what is an invoice?", "don't pay with tok_visa")
+
+    assert (customer.cart, customer.orders) == ({"lamp": 2}, [])
+
+
 async def test_goods_that_are_sold_out_at_checkout_are_refunded(customer: Customer) -> None:
     await customer.say("15 vases, coupon WELCOME")
     await Customer("faster", customer.commands, customer.books).say("15 vases, pay with tok_visa")
