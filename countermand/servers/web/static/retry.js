@@ -77,7 +77,7 @@ export const retry = {
 function progress({ sagas, results, isBusy }) {
   const [settled, failed, skipped] = Object.keys(RESULTS).map((kind) => [...results.values()].filter(({ result }) => result === kind).length);
   const part = (kind, number) => number > 0 && h("i", { class: kind, width: `${(100 * number) / sagas.length}%`, "data-key": kind });
-  const text = [`${settled} of ${count(sagas.length, "order")} undone`, failed > 0 && `${failed} not`, skipped > 0 && `${skipped} not retried`, isBusy && "keep this page open"];
+  const text = [`Succeeded for ${settled} of ${count(sagas.length, "order")}`, failed > 0 && `not for ${failed}`, skipped > 0 && `${skipped} not retried`, isBusy && "keep this page open"];
   return (
     (isBusy || results.size > 0) && [
       h("div", { class: "bar", "data-key": "bar" }, part("good", settled), part("bad", failed), part("calm", skipped)),

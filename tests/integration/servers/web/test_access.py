@@ -163,7 +163,7 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
     await check("overview", '"needs_attention": 1', OWNER | STAFF)
-    await check("overview", "inventory.release: declined", STAFF)
+    await check("overview", '"of": "undo"', STAFF)
     await shop.served.world.clear_faults()
     (row,) = (await shop.http.get("/api/sagas", params={"id": saga}, headers=bearer("operator-own"))).json()["sagas"]
     retry: JsonObject = {"failure": row["failure"]["id"], "sagas": [saga]}
