@@ -5,12 +5,10 @@ import { NO_RESPONSE, post } from "./api.js";
 import { app, newId } from "./app.js";
 import { h, icon } from "./dom.js";
 
-const OVERTAKEN = "This message has not arrived, and the conversation has gone on without it.";
+const OVERTAKEN = "The conversation has gone on, and does not show this message.";
 
 // The keys of the messages whose requests are under way.
 const sending = new Set();
-// The number of the newest turn that each conversation has shown.
-const shownTurns = new Map();
 let lastRequest = Promise.resolve();
 
 /** A conversation's unsent text. */
@@ -40,7 +38,8 @@ export function outboxOf(session, turns) {
   // A message whose response was lost may have arrived all the same.
   const hasArrived = (one) => hasFailed(one) && turns.some(({ number, said }) => number > one.after && said === one.text);
   const waits = (one) => (one.turn ? one.turn > newest : !hasArrived(one));
-  shownTurns.set(session, Math.max(newest, shownTurns.get(session) ?? 0));
+  // After a reload, the user may write before the turns are shown again.
+  sessionStorage.setItem(`shown ${session}`, Math.max(newest, newestShown(session)));
   return change(session, (messages) => messages.filter(waits));
 }
 
@@ -53,8 +52,12 @@ function canBeRepeated(session, message) {
   return hasFailed(message) && message.after >= newestKnown(session);
 }
 
+function newestShown(session) {
+  return Number(sessionStorage.getItem(`shown ${session}`));
+}
+
 function newestKnown(session) {
-  return Math.max(shownTurns.get(session) ?? 0, ...messagesOf(session).map(({ turn }) => turn ?? 0));
+  return Math.max(newestShown(session), ...messagesOf(session).map(({ turn }) => turn ?? 0));
 }
 
 /** Send a message. One that has failed may have arrived, so its repeat keeps its key, and takes effect once. */

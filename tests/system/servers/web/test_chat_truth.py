@@ -134,7 +134,7 @@ async def test_a_message_that_has_not_arrived_is_not_offered_for_a_later_questio
     await send(page, "another quote")
 
     await expect(page.locator(".answer")).to_have_text("You said: another quote")
-    await expect(page.locator(".outgoing").get_by_role("alert")).to_contain_text("has gone on without it")
+    await expect(page.locator(".outgoing").get_by_role("alert")).to_contain_text("does not show this message")
     await expect(page.get_by_role("button", name="Try again")).to_have_count(0)
     await look(page, tmp_path / "overtaken")
     await send(page, "yes")
