@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple, TypedDict, cast
 
 from pydantic import Field
 
-from countermand.agents.plain_words import REFUSALS, reason_of, reason_of_refusal
+from countermand.agents.plain_words import EARLIER_MAY_REMAIN, REFUSALS, reason_of, reason_of_refusal
 from countermand.saga.history.described_tools import RequestedCall
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
@@ -121,6 +121,8 @@ class CustomerNotice(FrozenModel):
         opening = _OPENINGS[self.event].format(request="An earlier request" if self.earlier else "Your request")
         # The reply that has this notice may also confirm a new booking.
         nothing = "Nothing of it" if self.earlier else "Nothing"
+        # After that reason, a customer would take the sentence to be about the earlier request.
+        says_nothing_remains = self.nothing_remains and self.reason != EARLIER_MAY_REMAIN
         lists = {
             "Not done": self.not_done,
             "Undone": self.cancelled,
@@ -131,7 +133,7 @@ class CustomerNotice(FrozenModel):
         sentences = [
             _as_sentence(f"{opening}: {self.reason}" if self.reason else opening),
             *(f"{label}: {_listed(effects)}." for label, effects in lists.items() if effects),
-            f"{nothing} remains in effect." if self.nothing_remains else "",
+            f"{nothing} remains in effect." if says_nothing_remains else "",
             "Other changes, if there were any, were not undone." if self.others_may_remain else "",
             _NEXT_STEP_TEXTS[self.next_step] or ("Please contact us to make sure." if self.uncertain else ""),
             "Your last message came too late, and was not acted on." if self.message_ignored else "",

@@ -27,6 +27,8 @@ from countermand.tools import name_index
 REFUSALS = frozenset({CauseKind.REFUSED, CauseKind.NO_EFFECT, CauseKind.ABORTED})
 """The message of a cause of these kinds may be the refusal of a call."""
 
+EARLIER_MAY_REMAIN = "an earlier request for the same thing may still be in effect"
+
 _TECHNICAL_PROBLEM = "we had a technical problem"
 _INTERRUPTED = "it was interrupted"
 _NOT_POSSIBLE = "we could not carry it out"
@@ -59,7 +61,7 @@ _OWN_REFUSALS = {
     ),
     r"not run: (?P<words>the approval .+|the limit of \d.+|it costs .+)": "{words}",
     r"not run: \S+ may be called \d": "it would exceed a limit",
-    r"not run(: the same request may still|, because .+ may have had its)": "the same request may still be in effect",
+    r"not run(: the same request may still|, because .+ may have had its)": EARLIER_MAY_REMAIN,
     r"busy: ": "we are busy with another request for it, so please try again later",
     re.escape(NOT_AVAILABLE): _TECHNICAL_PROBLEM,
     r"not run\b|the script failed: ": _NOT_POSSIBLE,

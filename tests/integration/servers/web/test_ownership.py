@@ -273,6 +273,13 @@ def session(**fields: JsonValue) -> Callable[[Order], JsonObject]:
     return lambda order: {"session": order.parent, **fields}
 
 
+async def edit(agency: Agency, order: Order, caller: Caller) -> bool:
+    """Confirm the preview that the owner has seen."""
+    preview = await agency.http.post("/api/edit/check", json=session(turn=1)(order), headers=bearer(OWNER))
+    _, attempt = route("POST /api/edit", session(turn=1, newest=1, text="hi", digest=preview.json()["digest"]))
+    return await attempt(agency, order, caller)
+
+
 async def say(agency: Agency, order: Order, caller: Caller) -> None:
     await agency.sagas.chat(agency.site.template.graph, session=order.parent, principal=caller.user.principal).asay(
         "hi"
@@ -321,7 +328,7 @@ TABLE: list[tuple[Operation, Permitted]] = [
     (route("POST /api/say", session(text="hi")), {turn: {OWNER}}),
     (route("POST /agui", agui_run), {turn: {OWNER}}),
     (route("POST /api/edit/check", session(turn=1)), {turn: {OWNER}}),
-    (route("POST /api/edit", session(turn=1, newest=1, text="hi")), {turn: {OWNER}}),
+    (("POST /api/edit", edit), {turn: {OWNER}}),
     (
         route("POST /api/stop", lambda order: {"saga": order.saga}),
         {waiting_turn: {OWNER, OPERATOR}, waiting_line: {OPERATOR}, waiting_run: {OPERATOR}},

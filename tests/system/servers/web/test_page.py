@@ -111,7 +111,8 @@ async def test_an_edit_undoes_the_order_and_places_the_corrected_one(
     await page.get_by_role("button", name="Undo and send").click()
     await expect(page.locator(".turns > .remains").last).to_contain_text("Register domain route")
     # The order's reservation is not undone yet, so the very same one is refused, as it is under ``invoke``.
-    await expect(page.locator(".turn-view").last).to_contain_text("may still be in effect")
+    await page.get_by_role("button", name="Yes, place it").click()
+    await expect(page.locator(".answer").last).to_contain_text("may still be in effect. Reference")
     await photograph("remains", ".remains")
     assert (await hosts(), (await served.world.operations()).count("inventory.reserve")) == (["paris"], 2)
 
