@@ -159,13 +159,13 @@ class WordRow(LogTables):
 
 
 class WordIndexRow(LogTables):
-    """The one row of that index: it has the versions before ``next_leaf``. Its digests' ``key`` is in an envelope."""
+    """The one row of that index: it has the leaves before ``next_version``. Its digests' ``key`` is in an envelope."""
 
     __tablename__ = "word_index"
 
-    # A worker of 0.7 may still be running. It indexes less of each version, so its progress must not count.
-    next_leaf_of_0_7: Mapped[int] = mapped_column("next_leaf", BigInteger, primary_key=True, autoincrement=False)
-    next_leaf: Mapped[int] = mapped_column("next_version", BigInteger, server_default="0")
+    # The progress of a worker of 0.7, which may still be running. It indexes less of each version, so it doesn't count.
+    next_leaf: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    next_version: Mapped[int] = mapped_column(BigInteger, server_default="0")
     key: Mapped[bytes] = mapped_column(LargeBinary)
 
 

@@ -77,7 +77,7 @@ def outdated(leaves: ColumnElement[bool]) -> Select[int]:
     return select(RecordVersionRow.record).where(leaves, ~is_covered).order_by(RecordVersionRow.leaf.desc())
 
 
-IS_UNINDEXED = RecordVersionRow.leaf >= func.coalesce(select(WordIndexRow.next_leaf).scalar_subquery(), 0)
+IS_UNINDEXED = RecordVersionRow.leaf >= func.coalesce(select(WordIndexRow.next_version).scalar_subquery(), 0)
 """The versions that the index of words has not reached. It leaves none behind whose facts are outdated."""
 
 

@@ -95,7 +95,7 @@ def read_key(connection: Connection) -> bytes | None:
 
 def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Sequence[UnindexedVersion]:
     """Read the versions that were skipped, from a leaf on; or if there are none, the new ones."""
-    next_leaf = connection.scalar(select(WordIndexRow.next_leaf)) or 0
+    next_leaf = connection.scalar(select(WordIndexRow.next_version)) or 0
     leaf = RecordVersionRow.leaf
     location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
     versions = (
@@ -113,13 +113,13 @@ def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Sequenc
 def create(key: bytes, connection: Connection) -> None:
     """Create an empty index, unless there is one."""
     if read_key(connection) is None:
-        connection.execute(insert(WordIndexRow).values(next_leaf_of_0_7=0, key=key))
+        connection.execute(insert(WordIndexRow).values(next_leaf=0, key=key))
 
 
 def add(by_leaf: Mapping[int, set[int]], connection: Connection) -> None:
     """Add the digests of a backlog's versions. This can be repeated."""
     next_leaf = max(by_leaf) + 1
-    connection.execute(update(WordIndexRow).where(WordIndexRow.next_leaf < next_leaf).values(next_leaf=next_leaf))
+    connection.execute(update(WordIndexRow).where(WordIndexRow.next_version < next_leaf).values(next_version=next_leaf))
     connection.execute(delete(WordRow).where(WordRow.word.in_(by_leaf)))
 
     # The records are looked up again, since one may have been erased meanwhile.

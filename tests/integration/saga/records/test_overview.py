@@ -18,7 +18,7 @@ from countermand import Money, TenantScope, compensable
 from countermand.application.lists import as_listed, find_sagas
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
-from countermand.saga.audit.database import FactsRow, LogTables
+from countermand.saga.audit.database import SEALED_RECORDS, FactsRow, LogTables
 from countermand.saga.audit.entries import RevokeEntry, SagaAuditEntries
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
@@ -28,15 +28,18 @@ from countermand.saga.model.ids import short_reference
 from countermand.saga.model.reports import Residual, RollbackCause, SagaState
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.model.types import Principal, StepContext
+from countermand.saga.records.encryption import envelope_of
 from countermand.saga.records.overview import read_overview
 from countermand.saga.records.sealing import append_closed, prepare
 from countermand.saga.records.search import SagaFilters, SagaQuery
 from countermand.saga.records.store import SagaRecordStore, records_of
+from countermand.saga.storage.rekeying import EncryptedColumns
 from tests.support.declarations import RAISES
 
 pytestmark = pytest.mark.real_temporal
 
 NOW = datetime.now(UTC)
+KEY = os.urandom(32)
 TENANT = f"shop-{uuid.uuid4().hex[:8]}"
 SHOP = TenantScope(tenant=TENANT)
 ADA, BOB = Principal(tenant=TENANT, user="ada"), Principal(tenant=TENANT, user="bob")
@@ -82,7 +85,7 @@ class Books:
 @pytest.fixture
 def books(temporal_local: Client, tmp_path: Path) -> Generator[Books]:
     create_development_key(tmp_path)
-    converter = data_converter(AesGcmCipher([os.urandom(32)]))
+    converter = data_converter(AesGcmCipher([KEY]))
     with closing(AuditLog.in_folder(tmp_path)) as log:
 
         def client(tools: Toolset) -> Client:
@@ -254,6 +257,18 @@ async def test_an_empty_record_is_listed_and_is_no_order_to_undo(books: Books) -
     records = records_of(books.reader)
     assert await read_closed(books.reader, saga.id) is None
     assert (await records.revocable_ids(()), await records.ids_in_batch("monday")) == (set(), set())
+
+
+async def test_the_facts_and_the_key_of_the_index_get_a_new_payload_key(books: Books) -> None:
+    await books.seal(*night())
+    await records_of(books.reader).index_words(books.reader)
+    new = os.urandom(32)
+    both = Client(books.reader.service_client, data_converter=data_converter(AesGcmCipher([new, KEY])))
+    columns = EncryptedColumns(books.log.engine, SEALED_RECORDS)
+
+    list(columns.rekey(envelope_of(both)))
+
+    assert columns.count_by_key().keys() == {AesGcmCipher([new]).key_ids[0]}
 
 
 async def test_no_word_is_stored_in_plain_text_and_an_erasure_leaves_no_fact(books: Books) -> None:
