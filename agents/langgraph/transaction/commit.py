@@ -349,8 +349,8 @@ def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
             "a block, a batch and approvals='inbox', and if no other refusal or all_or_none forbids a commit"
         )
     if_independent = (
-        f"if a run may commit without {refused.tool}, declare it with optional=True, or with optional='ask' to let the "
-        'customer decide; if all calls are independent, pass rollback="on_error"'
+        f"if a run may commit without {refused.tool}, declare it with optional=True; if all calls are independent, "
+        'pass rollback="on_error"'
     )
     # These are the tool's successful calls that were made after the refusal.
     reactions = [record for record in calls.effects() if refused.identity in record.preceding.refused]
