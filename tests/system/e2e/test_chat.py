@@ -125,13 +125,15 @@ async def test_a_models_invalid_calls_are_refused_and_have_no_effect(
 
 @pytest.mark.usefixtures("embedded_world")
 async def test_refused_calls_are_shown_with_their_reason(commands: Commands, script: Callable[..., str]) -> None:
-    unpriced = ScriptCall(tool="reserve_stock", args={"quote_id": [1]})
-    model = script(ScriptStep(calls=(unpriced,)), ScriptStep(say="I give up."))
+    invalid = ScriptCall(tool="schedule_backups", args={"cluster_id": [1], "frequency": "daily"})
+    model = script(ScriptStep(calls=(invalid,)), ScriptStep(say="I give up."))
 
     ran = await commands.run("chat", "--model", model, "-m", ORDER)
 
     assert (ran.code, ran.out) == (3, "I give up.\n")
-    assert ran.err == "cause: reserve_stock: not run: invalid arguments: quote_id: Input should be a valid string\n"
+    assert (
+        ran.err == "cause: schedule_backups: not run: invalid arguments: cluster_id: Input should be a valid string\n"
+    )
 
 
 async def test_a_toolset_is_no_application(tmp_path: Path) -> None:

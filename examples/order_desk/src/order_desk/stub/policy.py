@@ -142,7 +142,7 @@ def _answer(desk: Desk) -> str:
         return f'{opening}. Nothing was placed. Tell me what to change, or say "again" for a new quote.'
     missing = desk.draft.missing() if desk.draft else []
     if desk.outcome and not (answer or missing or desk.details.unknown_words):
-        return "All right. Tell me if you would like a new quote."
+        return "This stub model has nothing open for you. Tell me if you would like a new quote."
     return (answer or _INTRODUCTION) + (f" For your current order, I still need {_joined(missing)}." if missing else "")
 
 
