@@ -10,11 +10,14 @@ from countermand.saga.model.types import CallOutcome, EffectKind
 
 
 def is_mere_trace(step: RecordedStep, tools: Toolset) -> bool:
-    """Whether a step can't be undone, but has no price and has moved no money. It is void once its order is undone."""
+    """Whether a step can't be undone, but is declared free and has moved no money. It is void once its order is undone.
+
+    A tool that only lacks a price may be a transfer, which an edit must not repeat unasked.
+    """
     tool = tools.find(step.tool)
     if tool is None or tool.effect is not EffectKind.IRREVERSIBLE or step.outcome is not CallOutcome.DONE:
         return False
-    return tool.price is None and not amounts_by_step([step])
+    return tool.free and not amounts_by_step([step])
 
 
 class _EndedSaga(Protocol):

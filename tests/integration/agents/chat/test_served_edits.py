@@ -6,7 +6,7 @@ import threading
 import uuid
 from collections.abc import AsyncGenerator
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Any
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -105,13 +105,13 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
 
 
-@pytest.mark.parametrize("costs_money", [False, True])
-async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_costs_nothing(
-    sagas: Countermand, desk: Desk, *, costs_money: bool
+@pytest.mark.parametrize("price", ["free", None, lambda _: Money(amount=500, currency="usd")])
+async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_is_declared_free(
+    sagas: Countermand, desk: Desk, price: Any
 ) -> None:
     sent: list[str] = []
 
-    @irreversible(approval="never", price=(lambda _: Money(amount=500, currency="usd")) if costs_money else "free")
+    @irreversible(approval="never", price=price)
     def deliver(what: str) -> None:
         """Deliver it."""
         sent.append(what)
@@ -126,7 +126,7 @@ async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_cost
             for request in () if isinstance(report, str) else report.approvals:
                 await decide_approval(chat.client, request.id, granted=False, by="grace")
 
-    assert (sent, desk.booked) == ((["ticket"], []) if costs_money else (["ticket", "ticket"], ["Paris"]))
+    assert (sent, desk.booked) == ((["ticket", "ticket"], ["Paris"]) if price == "free" else (["ticket"], []))
 
 
 async def test_the_preview_of_an_edit_says_that_an_order_needs_a_second_person(own: Countermand, desk: Desk) -> None:

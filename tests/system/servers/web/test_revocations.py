@@ -70,7 +70,7 @@ async def test_a_report_shows_which_steps_a_failed_undo_has_left(page: Page, ser
     await page.goto("/batches")
     file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=lines.encode())
     await page.get_by_label("New batch").set_input_files(file)
-    await page.get_by_role("button", name="Start 2 orders").click()
+    await page.get_by_role("button", name="Run 2 lines").click()
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     await served.world.fault("cloud.terminate_cluster", "decline")
 
