@@ -60,6 +60,9 @@ def may_show_it(name: str) -> Iterator[Words]:
             yield "batch", command, f"{name}-batch", *more
         yield "saga", "list", *more
         yield "saga", "list", HOSTILE, *more
+        yield "saga", "overview", *more
+        yield "saga", "retry", HOSTILE, "--dry-run", *more
+        yield "saga", "revocations", *more
         yield "batch", "list", *more
         yield "approvals", "list", *more
         yield "audit", "show", f"{name}/t1", *more
