@@ -22,9 +22,10 @@ from countermand.saga.execution.activity_scheduling import call_probe
 from countermand.saga.execution.forward_recovery import record_probe
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
+from countermand.saga.execution.same_object import steps_on_object_of
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import recheck_inline, undo_step
-from countermand.saga.execution.undo_order import possible_creators_of, rollback_state, waiting_undos
+from countermand.saga.execution.undo_order import rollback_state, waiting_undos
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.reports import UNDONE, CompensationStatus, SagaState
@@ -169,7 +170,7 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
         step.undo.schedule()
         is_unanswered_update = step.tool.is_restorable and step.may_land_late
         if is_unanswered_update and workflow.patched("an object outlasts its unanswered update"):
-            step.hold_back(possible_creators_of(step, steps))
+            step.hold_back(steps_on_object_of(step, steps))
 
     # No refund waits for the database of the daily limits, and the caller waits for only one release that fails.
     reservations: list[SagaStep] = []

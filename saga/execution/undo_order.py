@@ -2,12 +2,9 @@
 
 from collections.abc import Sequence
 
-from pydantic import JsonValue
-
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_residuals import residual_of
 from countermand.saga.model.reports import CompensationStatus, Residual, SagaState
-from countermand.saga.model.serialization import leaves_in
 from countermand.saga.model.types import CallOutcome
 
 
@@ -85,26 +82,6 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
         if (may_share_object and may_change) or (shares_quantity and (may_change or is_undecided)):
             return other
     return None
-
-
-def possible_creators_of(update: SagaStep, steps: Sequence[SagaStep]) -> tuple[int, ...]:
-    """The earlier steps that may have created the object of an update, because they have its lock or its id.
-
-    Once their undo has deleted that object, no recheck could tell that from a late request which has renamed it. A
-    wrong guess here only delays an undo.
-    """
-    locks = update.call.locks
-    ids = {value for value in _ids_in(update.args) if any(value in lock for lock in locks)}
-
-    def names_object(step: SagaStep) -> bool:
-        return not {*ids, *locks}.isdisjoint({*_ids_in([step.args, step.forward.result]), *step.call.locks})
-
-    earlier = [step for step in steps if step.no < update.no and step.tool.undo and not step.tool.independent_undo]
-    return tuple(step.no for step in earlier if names_object(step))
-
-
-def _ids_in(value: JsonValue) -> set[str]:
-    return {str(leaf) for _, leaf in leaves_in(value) if type(leaf) in {str, int}} - {""}
 
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:

@@ -48,7 +48,7 @@ def _following(state: UpdateState, mistake: Mistake | None) -> Iterator[UpdateSt
         is_excused = state.object in {"renamed", "gone"} and mistake is Mistake.MISSING_OBJECT_IS_UNDONE
         yield state._replace(update="undone" if state.object == "as created" or is_excused else "in doubt")
 
-    # ``possible_creators_of``
+    # ``steps_on_object_of``
     may_delete = state.update == "undone" or mistake is Mistake.DELETE_DURING_WATCH
     if may_delete and not state.is_deleted:
         yield state._replace(is_deleted=True, object="renamed" if state.object == "renamed" else "gone")
