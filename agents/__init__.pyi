@@ -1,7 +1,7 @@
+from countermand.agents.builtin_tools import preview_revocation as preview_revocation
+from countermand.agents.builtin_tools import revoke_transaction as revoke_transaction
+from countermand.agents.builtin_tools import run_script as run_script
 from countermand.agents.chat.turn_io import TurnResult as TurnResult
-from countermand.agents.langgraph.builtin_tools import preview_revocation as preview_revocation
-from countermand.agents.langgraph.builtin_tools import revoke_transaction as revoke_transaction
-from countermand.agents.langgraph.builtin_tools import run_script as run_script
 from countermand.agents.middleware.turn_context import TurnContext as TurnContext
 from countermand.agents.middleware.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable

@@ -17,7 +17,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import without_password
-from countermand.tools.sandbox.job import SandboxName
+from countermand.tools.isolation_levels import SandboxName
 
 WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
 """The variable with the token of the ``world`` server, which simulates a demo's providers.

@@ -6,6 +6,7 @@ Its entry point names a ``DemoApplication``. If no application is named, command
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Protocol
 
 from countermand.saga.model.toolset import Toolset
@@ -13,6 +14,10 @@ from countermand.saga.model.types import FrozenModel
 
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel
+
+NO_APP = "-"
+"""Tells a child process to load no application. An empty variable would not override the one in ``.env``."""
+
 
 # Simulated providers, which a visitor can break to see a recovery or a rollback: on the page, and in ``chat``.
 
@@ -93,3 +98,12 @@ class DemoApplication:
     def graph_name(self) -> str:
         """The name under which its graph is served."""
         return self.graph.replace(":", ".")
+
+
+def load_demo(app: str = "") -> DemoApplication | None:
+    """Import the demo; None if it is not installed, or if ``app`` names an application in its place."""
+    if app not in {"", NO_APP}:
+        return None
+    for entry in entry_points(group="countermand.demo"):
+        return entry.load()
+    return None

@@ -2,18 +2,14 @@
 
 import pkgutil
 import sys
-from importlib.metadata import entry_points
 from pathlib import Path
 
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
-from countermand.tools.demo import DemoApplication
+from countermand.tools.demo import load_demo
 
 APP_VARIABLE = "COUNTERMAND_APP"
-
-NO_APP = "-"
-"""Tells a child process to load no application. An empty variable would not override the one in ``.env``."""
 
 
 def load_tools(app: str = "") -> Toolset:
@@ -32,15 +28,6 @@ def load_tools(app: str = "") -> Toolset:
         return Toolset(BUILTIN)
     # ``declared`` includes the tools of ``add`` and ``wrap``, for which a worker needs activities too.
     return Toolset(BUILTIN, toolset, *toolset.declared)
-
-
-def load_demo(app: str = "") -> DemoApplication | None:
-    """Import the demo; None if it is not installed, or if ``app`` names an application in its place."""
-    if app not in {"", NO_APP}:
-        return None
-    for entry in entry_points(group="countermand.demo"):
-        return entry.load()
-    return None
 
 
 def is_import_name(app: str) -> bool:

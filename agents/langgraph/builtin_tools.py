@@ -1,4 +1,4 @@
-"""Countermand's own tools for any graph: to commit or abort its saga, and to run code in a sandbox."""
+"""Countermand's own tools for any graph: to commit or abort its saga."""
 
 from datetime import datetime
 from typing import Annotated, Any, NotRequired, override
@@ -16,15 +16,7 @@ from countermand.saga.client.loop_bridge import SyncCaller
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import EffectKind
-from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
-from countermand.tools.adapters.saga_tool_factory import declare_builtin
-from countermand.tools.builtin import run_script as sandboxed
-from countermand.tools.builtin import toolset
-
-run_script: SagaTool = declare_builtin(sandboxed.run_script)
-preview_revocation: SagaTool = declare_builtin(toolset.preview_revocation)
-revoke_transaction: SagaTool = declare_builtin(toolset.revoke_transaction)
-
+from countermand.tools.adapters.saga_tool import DECLARED, current_scope
 
 # The middleware for sagas over several messages: the model says when one is complete.
 

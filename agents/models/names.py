@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.tools.loading import load_demo
+from countermand.tools.demo import load_demo
 
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel

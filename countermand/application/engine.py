@@ -13,24 +13,23 @@ import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedIm
 import os
 import sys
 import threading
+from abc import abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, override
 from weakref import WeakSet
 
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.runtime import Runtime
 from temporalio.service import RPCError
-from temporalio.worker import Interceptor, Worker
+from temporalio.worker import Interceptor
 
-from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
-from countermand.agents.langgraph.transaction.tool_activities import ApplicationContextInterceptor, ToolActivities
+from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.runtime.draining import CallDrain
 from countermand.runtime.request_retries import OUTAGE
@@ -45,13 +44,8 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.namespace import missing_search_attributes
 from countermand.saga.recovery.send import first_round
 from countermand.settings import Queues, Settings, rates_in
-from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
 from countermand.tools.adapters.call_context import recorded_name_of
-
-if TYPE_CHECKING:
-    from countermand.agents.chat.serving.graph_host import HostedGraph
-
 
 _EXIT_WITHIN = timedelta(seconds=20)
 """How long an exit waits for rollbacks. The next process of the application finishes the rest."""
@@ -100,7 +94,8 @@ class WorkerOptions:
 class ApplicationEngine(TransactionEngine):
     """Runs an application's workers on a background event loop, so leases and undos continue while its code blocks.
 
-    It connects only when ``client`` is first awaited, so a run without a saga needs no server.
+    It connects only when ``client`` is first awaited, so a run without a saga needs no server. The subclass
+    ``ServingEngine`` knows the servers and the workers.
 
     ``own_queue``, the task queue for this process's calls, is unversioned: Temporal limits the queues per version, and
     sagas of any build must reach it. See ``countermand/runtime/worker_versioning.py``.
@@ -123,19 +118,13 @@ class ApplicationEngine(TransactionEngine):
         default_name: str | None,
         worker_options: WorkerOptions,
     ) -> None:
-        # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
-        # loaded in this thread, because Python refuses some imports in others once the process exits.
-        from countermand.runtime.client import options_of  # noqa: PLC0415
-        from countermand.runtime.serving import serving  # noqa: PLC0415
-
         monkey = sys.modules.get("gevent.monkey")
         if monkey and monkey.is_module_patched("threading"):
             raise CountermandError(
                 "gevent's monkey patching is not supported, as Temporal needs real threads: use threads, processes or "
                 "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
             )
-        # A run begins its span before it connects.
-        tracing_plugins()
+        self._import_workers()
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
@@ -147,43 +136,17 @@ class ApplicationEngine(TransactionEngine):
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
         self._call_drain = CallDrain()
         self._call_drain.is_enabled = bool(self.drain_seconds)
-        interceptors = [self._call_drain, *interceptors]
 
-        build_id = worker_options.build_id or settings.build_id
-        self.deployment = deployment_of(task_queue, build_id) if build_id else None
+        self._build_id = worker_options.build_id or settings.build_id
+        self.deployment = deployment_of(task_queue, self._build_id) if self._build_id else None
 
-        # These only prepare the workers. ``_run_workers`` starts them, and again after a failure.
-        runtime = runtime_with_metrics(worker_options.metrics) if worker_options.metrics else worker_options.runtime
-        serve = partial(
-            serving,
-            settings,
-            queues=worker_options.queues,
-            runtime=runtime,
-            patience=worker_options.patience,
-            drains=worker_options.is_worker,
+        self._runtime = (
+            runtime_with_metrics(worker_options.metrics) if worker_options.metrics else worker_options.runtime
         )
-        self._serve_tools = partial(
-            serve,
-            tools,
-            task_queue,
-            activities=activities,
-            interceptors=[ApplicationContextInterceptor(activities), *interceptors],
-            build_id=build_id,
-        )
-        # The queue of the settings is not part of the application's version: other applications serve it too.
-        shared = worker_options.shared_tools
-        self._serve_shared = (
-            nullcontext
-            if shared is None
-            else partial(serve, shared, settings.task_queue, interceptors=[self._call_drain])
-        )
-        self._read_options = partial(options_of, settings)
-
-        self._interceptors = interceptors
+        self._settings = settings
+        self._interceptors = [self._call_drain, *interceptors]
         self._default_name = default_name
-        self._is_embedded = settings.embedded
         self._worker_options = worker_options
-        self._graphs: dict[str, HostedGraph] = {}
         self._pid = os.getpid()
         self._stop = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -250,15 +213,6 @@ class ApplicationEngine(TransactionEngine):
         if self._serving is None or (self._serving.done() and not self._serving.cancelled()):
             self._client = self._loop.create_future()
             self._serving = asyncio.create_task(self._serve())
-
-    async def serve_graph(self, name: str, graph: HostedGraph, drain_seconds: float) -> None:
-        """Run a graph for turns until the engine stops, in place of any earlier one of that name."""
-        await self.start()
-        self._graphs[name] = graph
-        self.drain_seconds = drain_seconds
-        self._call_drain.is_enabled = bool(drain_seconds)
-        if self._is_connected():
-            self._start_graphs(self._client.result())
 
     async def failure(self) -> None:
         """Wait while the workers run, and raise the error that stops them."""
@@ -379,13 +333,8 @@ class ApplicationEngine(TransactionEngine):
         """Connect, start all workers, hand the client to those who wait for it, and run until cancelled."""
         # The workers' activities inherit this.
         unnamed.default_name.set(self._default_name)
-        async with self._serve_tools() as client, self._serve_shared():
-            # This is the ``CountermandPlugin``, whose prices and checkpointer the user's graphs share.
-            plugin: Any = client.config()["plugins"][0]
+        async with self._connected() as client:
             self.measure_with(client)
-            self.prices = plugin.graphs.prices
-            self.checkpoints = plugin.conversations.checkpointer
-            self.options = await asyncio.to_thread(self._read_options)
             if self._default_name:
                 self.environment = await asyncio.to_thread(unnamed.read_environment)
 
@@ -406,12 +355,12 @@ class ApplicationEngine(TransactionEngine):
 
     async def _sweep(self, client: Client) -> None:
         """Do the janitor's work until cancelled, unless this is a dedicated worker: those serve the janitor's queue."""
-        from countermand.saga.recovery.janitor import keep_sweeping_application  # noqa: PLC0415 - see __init__
+        from countermand.saga.recovery.janitor import keep_sweeping_application  # noqa: PLC0415 - see _import_workers
 
         if not self._worker_options.is_worker:
             task_queues = (self.task_queue, queue_of_batches(self.task_queue))
             # Embedded servers start a worker of their own for the janitor.
-            await keep_sweeping_application(client, task_queues, may_stand_in=not self._is_embedded)
+            await keep_sweeping_application(client, task_queues, may_stand_in=not self._settings.embedded)
 
     async def _stand_by(self, client: Client) -> None:
         """Wait until cancelled. Meanwhile, activate this process's build if no other one takes new sagas."""
@@ -422,31 +371,21 @@ class ApplicationEngine(TransactionEngine):
             build_id = self.deployment.version.build_id
             await stand_by(client, self.task_queue, build_id, is_application=not self._worker_options.is_worker)
 
+    @abstractmethod
+    def _import_workers(self) -> None:
+        """Load what the workers need, in the caller's thread: Python refuses some imports in others during an exit."""
+
+    @abstractmethod
+    def _connected(self) -> AbstractAsyncContextManager[Client]:
+        """Connect, and run the workers of the application's task queues while the body runs."""
+
+    @abstractmethod
     def _start_graphs(self, client: Client) -> None:
-        """Start a worker for each served graph that has none."""
-        from countermand.runtime.worker import graph_worker, plugin_of  # noqa: PLC0415 - see __init__
+        """Start the workers of served graphs, once the process can run their calls."""
 
-        drain = timedelta(seconds=self.drain_seconds)
-        for name, graph in self._graphs.items():
-            plugin_of(client).graphs.add(name, graph)
-        for queue in self._run_queues():
-            # ``before_exit`` has the function that stops each running worker, under the worker's queue.
-            has_worker = queue in self.before_exit
-            if not has_worker:
-                worker = graph_worker(
-                    client, queue, deployment=self.deployment, drain=drain, interceptors=[self._call_drain]
-                )
-                working = asyncio.create_task(worker.run())
-                self.before_exit[queue] = partial(_stop, worker, working)
-
-    def _run_queues(self) -> list[str]:
-        turn_queues = self._worker_options.turn_queues or (self.task_queue,)
-        return [queue_of_runs(queue, name) for queue in turn_queues for name in self._graphs]
-
+    @abstractmethod
     async def _stop_graphs(self) -> None:
-        """Stop the graphs' workers, which use the connections of the other workers."""
-        stops = [self.before_exit.pop(queue) for queue in self._run_queues() if queue in self.before_exit]
-        await asyncio.gather(*(stop() for stop in stops), return_exceptions=True)
+        """Stop those, before the other workers, whose connections they use."""
 
 
 @dataclass(frozen=True)
@@ -504,10 +443,6 @@ class EngineRegistry:
 def _is_outage(error: Exception) -> bool:
     """Whether an error of a start says that Temporal is down, or a disk is full, and not that a setting is wrong."""
     return isinstance(error, TemporalDown | DiskFull) or (isinstance(error, RPCError) and error.status in OUTAGE)
-
-
-async def _stop(worker: Worker, working: asyncio.Task[None]) -> None:
-    await asyncio.gather(worker.shutdown(), working)
 
 
 async def _check_namespace(client: Client) -> None:

@@ -15,14 +15,11 @@ from temporalio.worker import Interceptor as WorkerInterceptor
 from temporalio.worker import ReplayerConfig, UnsandboxedWorkflowRunner, Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 
-from countermand.agents.batch.dispatch import dispatch_lines
-from countermand.agents.batch.workflow import BatchWorkflow
+from countermand.agents.batch import registration as batches
+from countermand.agents.chat import registration as chats
 from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.serving.session_activities import SessionActivities
 from countermand.agents.chat.store import ConversationStore, progress_listener
-from countermand.agents.chat.turn_io import result_of_turn
-from countermand.agents.chat.workflows.chat_session import ChatSession
-from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.models.prices import Prices
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
@@ -35,13 +32,8 @@ from countermand.runtime.interceptors import (
 from countermand.runtime.safe_replays import replay_safe_runner
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
 from countermand.runtime.worker_versioning import upgrading_runner
+from countermand.saga import registration as sagas
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.execution.activities import activities_of
-from countermand.saga.execution.handing_over import find_later_segments
-from countermand.saga.execution.resets import newest_run, steps_of_all_runs
-from countermand.saga.history.temporal_queries import StoredData
-from countermand.saga.idempotency.once_per import ActionFinder
-from countermand.saga.locks.activities import release_locks, request_locks
 from countermand.saga.model.masked_logs import ActivityErrorMasker
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
@@ -49,23 +41,9 @@ from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.records.sealing import AuditWriter
 from countermand.saga.records.shared_database import SharedDatabase
 from countermand.saga.records.store import SagaRecordStore
-from countermand.saga.recovery.completion_delivery import deliver_completion
-from countermand.saga.recovery.janitor import sweep_activity, sweeping
-from countermand.saga.recovery.late_results import hold_late_result, reopen_later
+from countermand.saga.recovery.janitor import sweeping
 from countermand.saga.recovery.namespace_database import register_database
-from countermand.saga.recovery.retry_activity import RetryActivity
-from countermand.saga.recovery.settle import SettleSaga
-from countermand.saga.revocation.job import (
-    RevocationJob,
-    count_own_workers,
-    read_preview,
-    revoke_chosen,
-)
-from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
-from countermand.saga.workflows.application_saga import ApplicationSaga
-from countermand.saga.workflows.lease import hold_lease
-from countermand.saga.workflows.retries import find_earlier_saga
 from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
 
@@ -145,7 +123,6 @@ class CountermandPlugin(SimplePlugin):
 
         # The services are interceptors so that code which has only a client or a workflow can find them.
         services: list[ClientInterceptor | WorkerInterceptor] = [self.conversations]
-        optional_activities: list[Callable[..., object]] = []
         self._audit_writer: AuditWriter | None = None
         if audit:
             self._audit_writer = AuditWriter(audit)
@@ -154,55 +131,18 @@ class CountermandPlugin(SimplePlugin):
                 SharedDatabase(lambda: audit.engine, audit.watermarks),
                 self._audit_writer,
             ]
-            optional_activities.append(self._audit_writer.append)
-        if notify:
-            notifier = Notifier(notify, site)
+        notifier = Notifier(notify, site) if notify else None
+        if notifier:
             services.append(notifier)
-            optional_activities.append(notifier.send)
 
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
-            workflows=[
-                ApplicationSaga,
-                GraphTurn,
-                ChatSession,
-                BatchWorkflow,
-                StoredData,
-                RevocationJob,
-                SettleSaga,
-                RetryActivity,
-            ],
+            workflows=[*sagas.WORKFLOWS, *chats.WORKFLOWS, *batches.WORKFLOWS],
             activities=[
-                # Open sagas may know a renamed tool by its former name, so that name is served too.
-                *activities_of(served.with_former_names, self.pipeline).values(),
-                self.graphs.run_graph,
-                self.graphs.write_notice,
-                self.sessions.answer_message,
-                self.sessions.follow_saga,
-                self.sessions.add_settlement,
-                self.sessions.undo_for_edit,
-                self.sessions.store_session,
-                self.sessions.reopen_session,
-                result_of_turn,
-                dispatch_lines,
-                sweep_activity,
-                choose_sagas,
-                read_preview,
-                count_own_workers,
-                revoke_chosen,
-                steps_of_all_runs,
-                newest_run,
-                find_later_segments,
-                find_earlier_saga,
-                ActionFinder(self.pipeline).find,
-                hold_lease,
-                request_locks,
-                release_locks,
-                hold_late_result,
-                reopen_later,
-                deliver_completion,
-                *optional_activities,
+                *sagas.activities(served, self.pipeline, self._audit_writer, notifier),
+                *chats.activities(self.graphs, self.sessions),
+                *batches.ACTIVITIES,
             ],
             interceptors=[
                 ToolsetInterceptor(served),

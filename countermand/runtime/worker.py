@@ -21,6 +21,7 @@ from temporalio.worker import (
     WorkerDeploymentConfig,
 )
 
+from countermand.agents.chat.registration import activities_of_runs
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
@@ -142,7 +143,7 @@ def graph_worker(
     return Worker(
         plain,
         task_queue=task_queue,
-        activities=[plugin_of(client).graphs.run_graph, plugin_of(client).sessions.answer_message],
+        activities=activities_of_runs(plugin_of(client).graphs, plugin_of(client).sessions),
         plugins=tracing_plugins(),
         interceptors=[*interceptors, ActivityErrorMasker()],
         deployment_config=deployment,

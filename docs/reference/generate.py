@@ -19,8 +19,8 @@ FIRST = ("Countermand", "compensable", "irreversible", "Call", "SagaRolledBack",
 
 def directive(module: str, name: str) -> str:
     """The lines that mkdocstrings replaces with the description of a name."""
-    options = "\n    options: {members: false}" if name in OPAQUE else ""
-    return f"\n::: {module}.{name}{options}"
+    options = "members: false" if name in OPAQUE else f"inherited_members: {name == 'Countermand'}"
+    return f"\n::: {module}.{name}\n    options: {{{options}}}"
 
 
 with Path(sys.argv[1], "cli.md").open("a", encoding="utf-8") as page:

@@ -10,6 +10,7 @@ from typing import cast, get_args, get_origin
 
 from countermand.agents.batch.report import BatchLineResult
 from countermand.application.conversation import Conversation
+from countermand.application.core import CoreApplication
 from countermand.saga.revocation.client import RevocationReport
 from countermand.saga.revocation.job import RevocationJobStatus
 
@@ -59,7 +60,8 @@ def annotations_of(name: str, value: object) -> Iterator[tuple[str, object]]:
         return
     parts: dict[str, object] = {name: value}
     if isinstance(value, type):
-        for member, part in vars(value).items():
+        inherited = vars(CoreApplication) if issubclass(value, CoreApplication) else {}
+        for member, part in {**inherited, **vars(value)}.items():
             if member == "__init__" or not member.startswith("_"):
                 parts[f"{name}.{member}"] = getattr(part, "fget", part)
     for place in parts.keys() - GIVEN:

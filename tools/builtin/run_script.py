@@ -15,8 +15,9 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import EffectKind, FrozenModel, StepContext
+from countermand.tools.isolation_levels import IsolationLevel, SandboxName
 from countermand.tools.sandbox import bwrap, firecracker, microvm
-from countermand.tools.sandbox.job import FilePath, IsolationLevel, Sandbox, SandboxFailed, SandboxLimits, SandboxName
+from countermand.tools.sandbox.job import FilePath, Sandbox, SandboxFailed, SandboxLimits
 
 LIMITS = SandboxLimits()
 

@@ -9,20 +9,15 @@ import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal, Self, cast
+from typing import Annotated, Self, cast
 
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.types import FrozenModel
+from countermand.tools.isolation_levels import IsolationLevel
 from countermand.tools.sandbox.inside import LONGEST_PATH
-
-IsolationLevel = Literal["shared-kernel", "vm"]
-"""What separates a job from the machine: the kernel that both use, or a virtual machine with its own kernel."""
-
-SandboxName = Literal[IsolationLevel, "firecracker"]
-"""The sandboxes that an operator can choose: an isolation level's tested backend, or the unverified Firecracker."""
 
 INSIDE = Path(__file__).with_name("inside.py").read_text("utf-8")
 """The program that runs a job inside of a sandbox."""

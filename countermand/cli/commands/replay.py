@@ -35,7 +35,7 @@ from countermand.testing.replay.comparison import line_of
 from countermand.testing.replay.generated_test import source_of_test
 from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
 from countermand.testing.replay.run import run_bundle
-from countermand.tools.loading import load_demo
+from countermand.tools.demo import load_demo
 
 replay = App(name="replay")
 

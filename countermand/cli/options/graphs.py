@@ -29,8 +29,8 @@ from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
-from countermand.tools.demo import DemoApplication, Simulator
-from countermand.tools.loading import APP_VARIABLE, load_demo, load_tools
+from countermand.tools.demo import DemoApplication, Simulator, load_demo
+from countermand.tools.loading import APP_VARIABLE, load_tools
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_state import ChatGraph

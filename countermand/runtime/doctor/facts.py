@@ -56,7 +56,7 @@ from countermand.saga.recovery.namespace import missing_search_attributes, reten
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
-from countermand.tools.loading import load_demo
+from countermand.tools.demo import load_demo
 
 _GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""

@@ -178,7 +178,8 @@ async def _start(settings: Settings, needs: bytes) -> SupervisorLease:
 
 def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
     """Start a supervisor that stops when no command uses it."""
-    from countermand.tools.loading import NO_APP, may_have_toolset  # noqa: PLC0415 - it loads Temporal's SDK
+    from countermand.tools.demo import NO_APP  # noqa: PLC0415 - it loads Temporal's SDK
+    from countermand.tools.loading import may_have_toolset  # noqa: PLC0415 - it loads Temporal's SDK
 
     if settings.app and not may_have_toolset(settings.app):
         # The supervisor's worker does not serve a graph, so it need not import one.
