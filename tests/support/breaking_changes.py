@@ -2,6 +2,7 @@
 
 from pydantic import BaseModel, ConfigDict
 
+from tests.support import mutants
 from tests.support.changed_tree import Change
 
 
@@ -20,35 +21,20 @@ class Break(BaseModel):
 BREAKS = {
     "a refund of another amount": Break(
         history="revoked",
-        change=Change(
-            file="saga/execution/activity_scheduling.py",
-            old="result=given.result,",
-            new='result={**(given.result or {}), "total": "0.01 USD"},',
-        ),
+        change=Change("saga/execution/activity_scheduling.py", "_undo_input", mutants.refund_one_cent),
         command="activity step:4:undo (capture_payment.undo)",
         field="result.total",
         message="result.total is 67.00 USD in the history, 0.01 USD in the code",
     ),
     "swapped compensations": Break(
         history="cancelled",
-        change=Change(
-            file="saga/execution/rollback.py",
-            old="in reversed(steps) if",
-            new="in steps if",
-        ),
+        change=Change("saga/execution/rollback.py", "undo_in_reverse", mutants.undo_in_forward_order),
         command="activity step:3:undo (authorize_payment.undo)",
         message="issues activity step:2:undo (reserve_stock.undo) instead, which the history has at event",
     ),
     "a removed activity": Break(
         history="committed",
-        change=Change(
-            file="saga/execution/step_runner.py",
-            old="    async def _call_forward(self, step: SagaStep) -> None:\n",
-            new="    async def _call_forward(self, step: SagaStep) -> None:\n"
-            '        if step.tool.name == "send_confirmation":\n'
-            "            step.forward.succeed({})\n"
-            "            return\n",
-        ),
+        change=Change("saga/execution/step_runner.py", "StepRunner._call_forward", mutants.skip_the_confirmation),
         command="(send_confirmation)",
         message="the code no longer issues it",
     ),

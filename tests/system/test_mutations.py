@@ -20,6 +20,11 @@ def run_tests(tree: Path, *tests: str) -> subprocess.CompletedProcess[str]:
     return run_in(tree, "pytest", *options, *tests)
 
 
+def is_broken(output: str) -> bool:
+    """Whether a mutant has only used a name that is gone."""
+    return "AttributeError" in output
+
+
 def test_the_same_tests_pass_without_a_mutation(tmp_path: Path, full: bool) -> None:
     copy_with([IMPATIENT], tmp_path)
 
@@ -36,6 +41,7 @@ def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) 
 
     assert f"FAILED {mutation.test}" in ran.stdout, ran.stdout + ran.stderr
     assert mutation.symptom in ran.stdout
+    assert not is_broken(ran.stdout), ran.stdout
 
 
 @pytest.mark.sampled(every=5)
@@ -48,3 +54,4 @@ def test_a_seed_of_the_gate_finds_a_mutation_of_agents(name: str, tmp_path: Path
     ran = run_in(tmp_path, "tests.integration.programs", "run", str(seed), str(seed + 1), "--keep", "seeds.jsonl")
 
     assert ran.stdout.startswith(f"{seed}: "), ran.stdout + ran.stderr
+    assert not is_broken(ran.stdout), ran.stdout
