@@ -60,6 +60,7 @@ from order_desk.toolset import DEMO, ORDER_DESK
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"
 ROUNDS = 3
+QUICK_LINES = 48
 PLAIN_LINES = 500
 WARM_UP = 10
 CLUSTER_QUOTA = 1_000_000
@@ -253,13 +254,13 @@ def _worker(name: str, folder: Path, *where: str) -> EmbeddedServer:
     return server
 
 
-async def rates(lines: int, workers: int, concurrency: int, model_ms: int) -> dict[str, list[float]]:
-    """Measure the batch and the plain graph in turn; returns each figure for each round."""
+async def rates(lines: int, workers: int, concurrency: int, model_ms: int, count: int) -> dict[str, list[float]]:
+    """Measure the batch and the plain graph in turn, ``count`` times; returns each figure for each round."""
     rounds: defaultdict[str, list[float]] = defaultdict(list)
     async with bench(workers, model_ms=model_ms) as running:
         await asyncio.gather(running.run_batch(WARM_UP), running.plain(WARM_UP))
         running.concurrency = concurrency
-        for _ in range(ROUNDS):
+        for _ in range(count):
             plain, batch = await running.plain(min(lines, PLAIN_LINES)), await running.run_batch(lines)
             driver, *served = running.memory[AT_END]
             rounds["batch_per_s"].append(batch)
@@ -293,7 +294,7 @@ def _p95(times: list[float]) -> float:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="run twice as many lines per round as run at a time")
+    parser.add_argument("--quick", action="store_true", help=f"run one round of at most {QUICK_LINES} lines")
     parser.add_argument("--lines", type=int, help="lines per round; by default 10 times the concurrency")
     parser.add_argument("--workers", type=int, default=1, help="worker processes")
     parser.add_argument("--concurrency", type=int, default=32, help="lines at a time")
@@ -306,8 +307,10 @@ def main() -> None:
         address, world, folder, model_ms, queues = options.serve
         asyncio.run(serve(address, world, Path(folder), int(model_ms), queues))
         return
-    lines = options.lines or options.concurrency * (2 if options.quick else 10)
-    rounds = asyncio.run(rates(lines, options.workers, options.concurrency, options.model_ms))
+    lines, count = options.lines or options.concurrency * 10, ROUNDS
+    if options.quick:
+        lines, count = min(lines, QUICK_LINES), 1
+    rounds = asyncio.run(rates(lines, options.workers, options.concurrency, options.model_ms, count))
     figures = {name: median(values) for name, values in rounds.items()}
     if options.turns:
         figures |= asyncio.run(chats(lines, options.turns))
