@@ -35,12 +35,11 @@ from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import (
     ApprovalRequest,
     CauseKind,
-    CompensationStatus,
     ResidualStatus,
     RollbackCause,
     SagaReport,
     SagaState,
-    StepReport,
+    is_untouched,
     keeps_calls,
     only_watches,
     was_revoked,
@@ -456,7 +455,7 @@ def _effects_by_list(request: NoticeRequest, calls: RecordedCalls) -> dict[str, 
         # A restore whose response was lost finds nothing when it is retried.
         if step.was_undone or (step.verified and step.key in updates):
             list_names[step.key, step.tool] = "cancelled"
-        elif calls_stay and _may_have_effect(step, tools):
+        elif calls_stay and is_untouched(step.outcome, step.compensation) and not _is_read(step.tool, tools):
             list_names[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
     list_by_status = _LIST_BY_STATUS
     if any(each.conflict == NOT_UNDOABLE for each in report.residuals):
@@ -491,11 +490,6 @@ def _refused_calls(report: SagaReport, calls: RecordedCalls, described: dict[str
     ]
     refused += [_effect(call.tool, call.args, tools) for call in unsent]
     return [effect for effect in refused if effect.tool != RESERVE_LIMIT and not _is_read(effect.tool, tools)]
-
-
-def _may_have_effect(step: StepReport, tools: Toolset) -> bool:
-    was_made = step.outcome is not CallOutcome.REFUSED and not _is_read(step.tool, tools)
-    return was_made and step.compensation is CompensationStatus.NONE
 
 
 def _is_read(name: str, tools: Toolset) -> bool:

@@ -32,7 +32,7 @@ from countermand.saga.model.lock_names import ACTION, COMPUTED, MAX_LOCKS, decla
 from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import ProbeBy
+from countermand.saga.model.tool_options import ProbeBy, UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
@@ -121,7 +121,7 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     if callable(locks := options.get("locks")):
         tool = _with_computed_locks(tool, locks, classifier)
     if undo := options.get("undo"):
-        tool = _with_undo(tool, undo, options.get("undo_by", "values"), classifier)
+        tool = _with_undo(tool, undo, UndoBy(options.get("undo_by", "values")), classifier)
     if probe := options.get("probe"):
         tool = _with_probe(tool, probe, options.get("probe_by", "values"), classifier)
     if callable(price := options.get("price")):
@@ -170,13 +170,14 @@ def _with_values(tool: ToolSpec, options: Mapping[str, Any]) -> ToolSpec:
         options = {**options, "lands_within": timedelta()}
     values = {name: options[name] for name in _VALUES if name in options}
     lists = {name: _as_tuple(options[name]) for name in _LISTS if isinstance(options.get(name), Sequence)}
+    is_found_by_key = tool.effect is not EffectKind.COMPENSABLE and options.get("idempotent")
     return replace(
         tool,
         **values,
         **lists,
         declared_timeout=options.get("timeout"),
         free=options.get("price") == "free",
-        undoes_by_key=tool.effect is not EffectKind.COMPENSABLE and options.get("idempotent", False),
+        undo_by=UndoBy.KEY if is_found_by_key else UndoBy.VALUES,
     )
 
 
@@ -195,18 +196,18 @@ def _check_combinations(tool: ToolSpec, options: Mapping[str, object]) -> None:
         raise ToolDeclarationError(f"{name}: formerly is {tool.formerly!r}: pass the other names that it has had")
 
 
-def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: OutcomeClassifier) -> ToolSpec:
+def _with_undo(tool: ToolSpec, function: Callback, undo_by: UndoBy, classifier: OutcomeClassifier) -> ToolSpec:
     """Attach a user's undo."""
-    is_by_key = undo_by in {"key", "fenced_key"}
-    if is_by_key and not tool.idempotent:
+    tool = replace(tool, undo_by=undo_by)
+    if tool.undoes_by_key and not tool.idempotent:
         raise ToolDeclarationError(
-            f"tool {tool.name!r}: undo_by={undo_by!r} needs one effect for each key: take a parameter idempotency_key, "
+            f"tool {tool.name!r}: undo_by='{undo_by}' needs one effect for each key: take a parameter idempotency_key, "
             "and send it to the provider"
         )
     run = classifier.callback("undo", function)
 
     async def undo(step: StepContext, args: BaseModel, recorded: BaseModel | None) -> UndoResult:
-        if step.undo_reference is not None and undo_by in {"values", "id"}:
+        if step.undo_reference is not None and undo_by in {UndoBy.VALUES, UndoBy.ID}:
             # This undo has returned ``Pending`` before. Calling it again could make a second refund. So the wait ends
             # only with a ``StepCompletion``: a report from outside, such as the provider's webhook.
             raise StillPending(Pending(reference=step.undo_reference, deadline=HEAL_FOR))
@@ -217,20 +218,12 @@ def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: Out
     undo.__doc__ = inspect.getdoc(function)
     # The name of a lambda is "<lambda>".
     name = getattr(function, "__name__", "")
-    return replace(
-        tool,
-        undo=undo,
-        undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}",
-        undoes_by_key=is_by_key,
-        undoes_by_id=undo_by == "id",
-        undoes_by_reference=undo_by == "reference",
-        rejects_late_calls=undo_by == "fenced_key",
-    )
+    return replace(tool, undo=undo, undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}")
 
 
 def _with_undoable(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:
     """Attach a user's check that an effect may still be undone."""
-    if tool.probe is None and (tool.undoes_by_key or tool.undoes_by_reference):
+    if tool.probe is None and (tool.undoes_by_key or tool.undo_by is UndoBy.REFERENCE):
         raise ToolDeclarationError(
             f"tool {tool.name!r}: its undo also runs without a result, so undoable= needs probe= to find the effect"
         )

@@ -168,8 +168,8 @@ async def _run_forward(
     given = StepInput(
         call=call,
         args=step.args,
-        snapshot=step.forward.snapshot,
-        repeated=step.forward.has_unanswered_attempt,
+        snapshot=step.record.snapshot,
+        repeated=step.record.stray_attempt,
         sending=step.client.activities_sent,
         if_lost=if_lost,
         has_rate_slot=has_rate_slot,
@@ -234,8 +234,8 @@ async def look_up(
     given = StepInput(
         call=call,
         args=step.args,
-        snapshot=step.forward.snapshot,
-        left_out=step.payload_ref,
+        snapshot=step.record.snapshot,
+        left_out=step.record.left_out,
         recovering=recovering,
         accepts_unchanged=accepts_unchanged,
     )
@@ -352,7 +352,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
     given = slim([step.recorded()], INLINE_BYTES)[0]
     # A probe by values may find a later, equal call by now, so it never replaces a result.
     can_find_effect_without_result = step.tool.undoes_by_key or step.tool.has_exact_lookup
-    if step.undo.recheck is not None and can_find_effect_without_result:
+    if step.record.check is not None and can_find_effect_without_result:
         # A late attempt may have created another resource than the result names.
         given = _without_result(given)
 
@@ -375,11 +375,11 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         result=given.result,
         snapshot=given.snapshot,
         left_out=given.left_out,
-        check=step.undo.recheck,
-        before_resend=step.forward.outcome is None,
+        check=step.record.check,
+        before_resend=step.outcome is None,
         is_forced=step.undo.is_forced,
         must_show=step.must_show,
-        reverted_at=step.undo.reverted_at,
+        reverted_at=step.record.failed_undo,
         lands_within=lands_within if step.tool.undo_needs_locks else timedelta(),
     )
 
@@ -410,7 +410,7 @@ async def call_undo(
         is_reported: Whether the saga's caller has the report of the rollback already.
     """
     activity_id = f"{STEP}{step.no}:undo"
-    if step.undo.recheck:
+    if step.record.check:
         activity_id += ":check"
 
     async def send(only_attempt: int | None) -> UndoOutput:

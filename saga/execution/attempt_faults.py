@@ -81,11 +81,11 @@ def _refusal(step: SagaStep, reason: ApplicationError, *, has_next_caller: bool)
     if not_called:
         # The code's caller has left. The run that takes its place can make the call.
         # So can the retry of a node that has timed out. An unknown outcome would end the saga before that retry.
-        awaits_retry = reason.message == CALLER_LEFT and step.forward.has_unanswered_attempt
+        awaits_retry = reason.message == CALLER_LEFT and step.record.stray_attempt
         kind = FaultKind.REJECTED if has_next_caller or awaits_retry else FaultKind.PERMANENT
     else:
         # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
-        kind = FaultKind.UNRECOGNIZED if step.forward.has_unanswered_attempt else FaultKind.PERMANENT
+        kind = FaultKind.UNRECOGNIZED if step.record.stray_attempt else FaultKind.PERMANENT
     return AttemptFault(
         kind,
         CauseKind.REFUSED,

@@ -84,7 +84,7 @@ class AuditJournal:
         if not self._enabled:
             return
         actor = f"agent:{step.call.agent}" if step.call.agent else "executor"
-        args = args_digest(step)
+        args = args_digest(step.record)
         verdict = "needs_approval" if needs_approval else "allowed"
         self.record_verdict(step.tool.name, args, rule=step.call.rule, verdict=verdict, step_no=step.no)
         self._add(StepEntry, actor, step, tool=step.tool.name, effect=step.tool.effect, args=args)
@@ -108,8 +108,8 @@ class AuditJournal:
             OutcomeEntry,
             step.forward.completed_by,
             step,
-            result=result_digest(step),
-            outcome=step.forward.outcome or CallOutcome.UNKNOWN,
+            result=result_digest(step.record),
+            outcome=step.outcome or CallOutcome.UNKNOWN,
             repeated=step.was_done_before,
         )
 
@@ -121,7 +121,12 @@ class AuditJournal:
     def record_undo(self, step: SagaStep, actor: str = "executor") -> None:
         """Record that an undo finished or failed."""
         self._add(
-            UndoEntry, actor, step, undo_no=step.undo.no or 1, compensation=step.undo.status, verified=step.verified
+            UndoEntry,
+            actor,
+            step,
+            undo_no=step.record.undo_no or 1,
+            compensation=step.record.compensation,
+            verified=step.verified,
         )
 
     def record_recovery(self, closed_as: str, state: SagaState) -> None:
@@ -205,16 +210,13 @@ async def _retry_in_background(entries: SagaAuditEntries, closed: ClosedSaga | N
         )
 
 
-def args_digest(step: SagaStep | RecordedStep) -> str:
+def args_digest(step: RecordedStep) -> str:
     """The digest of a step's arguments, even if the step was passed on without them."""
-    ref = step.payload_ref if isinstance(step, SagaStep) else step.left_out
-    return ref.args if ref else digest(step.args)
+    return step.left_out.args if step.left_out else digest(step.args)
 
 
-def result_digest(step: SagaStep | RecordedStep) -> str | None:
+def result_digest(step: RecordedStep) -> str | None:
     """The digest of a step's result, if it has one."""
-    ref = step.payload_ref if isinstance(step, SagaStep) else step.left_out
-    if ref is not None:
-        return ref.result
-    result = step.forward.result if isinstance(step, SagaStep) else step.result
-    return None if result is None else digest(result)
+    if step.left_out is not None:
+        return step.left_out.result
+    return None if step.result is None else digest(step.result)

@@ -128,7 +128,7 @@ def _wait_for(step: SagaStep, completion: StepCompletion) -> PollSchedule:
 
     # A webhook can arrive before the "pending" response, or during a poll.
     if completion.undo:
-        is_busy = step.undo.status is CompensationStatus.PENDING
+        is_busy = step.record.compensation is CompensationStatus.PENDING
     else:
         is_busy = step.scheduling.task is not None and not step.scheduling.task.done()
     if is_busy:

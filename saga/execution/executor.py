@@ -26,7 +26,6 @@ from countermand.saga.execution.rollback import roll_back, stop_steps
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_runner import StepRunner
-from countermand.saga.execution.step_state import OncePerState
 from countermand.saga.execution.undo import undo_step
 from countermand.saga.execution.undo_order import residuals_of
 from countermand.saga.history.temporal_queries import SAGA_STATE
@@ -196,7 +195,7 @@ class SagaExecutor:
             locks=locks,
             retransmission_time=self.options.retransmission_time,
         )
-        step = SagaStep(tool=tool, call=call, args=args, once_per=OncePerState(action))
+        step = SagaStep.new(tool, call, args, action=action)
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)
         return step
@@ -225,11 +224,11 @@ class SagaExecutor:
             SagaFailed: The saga can only be rolled back now.
         """
         # A step that is queued and yet has an outcome was dropped before the commit, so it raises below.
-        if step.scheduling.queued and step.forward.outcome is None:
+        if step.scheduling.queued and step.outcome is None:
             return
         if step.scheduling.task is not None:
             await self._wait_for(step, step.scheduling.task)
-        if step.forward.outcome is CallOutcome.DONE and step.forward.result is not None:
+        if step.outcome is CallOutcome.DONE and step.record.result is not None:
             return
 
         if self._ledger.failure is not None:
@@ -261,7 +260,7 @@ class SagaExecutor:
         """Undo a step that no other step builds on, such as a reservation that was never used."""
         async with self._undoing:
             # A rollback may have become due meanwhile.
-            if not self.stopping and step.undo.status is CompensationStatus.NONE:
+            if not self.stopping and step.record.compensation is CompensationStatus.NONE:
                 step.undo.schedule()
                 await uninterrupted(undo_step(self._ledger, step))
 
@@ -343,7 +342,7 @@ class SagaExecutor:
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             pending=self.pending,
             lock_waits=self._ledger.locks.waits,
-            steps=tuple(step.report() for step in self.steps if not step.is_pause),
+            steps=tuple(step.report() for step in self.steps if not step.record.is_pause),
             replacements=self._replacements,
             residuals=residuals_of(unintended),
         )

@@ -114,7 +114,7 @@ class ForwardRecovery:
     async def run(self) -> None:
         """Record the call's outcome in its step."""
         step = self._step
-        if step.forward.has_unanswered_attempt:
+        if step.record.stray_attempt:
             # Only in the history of a run that was reset under 0.6, which went on to make its calls.
             self._attempts = 1
             fault = SENT_EARLIER
@@ -257,20 +257,18 @@ class ForwardRecovery:
         """Whether waiting can resolve a fault."""
         if not self._has_attempts_left:
             # No undo could make up for an irreversible call that lands late, so its probe still looks for it.
-            return (
-                self._step.irreversible and self._step.forward.has_unanswered_attempt and self._tool.probe is not None
-            )
+            return self._step.irreversible and self._step.record.stray_attempt and self._tool.probe is not None
         if self._unrecognized_errors >= MIN_ATTEMPTS:
             return False
         if fault.kind is FaultKind.PERMANENT:
             # With a key, a retry is harmless and quick. It may succeed after all, as with a refreshed token.
             is_error_of_tool = fault.cause is CauseKind.UNAVAILABLE
             return self._tool.repeatable and is_error_of_tool and not fault.not_called
-        return self._tool.repeatable or self._tool.probe is not None or not self._step.forward.has_unanswered_attempt
+        return self._tool.repeatable or self._tool.probe is not None or not self._step.record.stray_attempt
 
     async def _gather_evidence(self) -> RecoveryEvidence:
         """Probe the call, if it may have had an effect, and record in its step if that is ruled out."""
-        may_have_effect = self._step.forward.has_unanswered_attempt
+        may_have_effect = self._step.record.stray_attempt
         may_be_hidden = workflow.now() < self._hidden_until
         finding = ProbeFinding.CANNOT_TELL
         if may_have_effect and self._tool.probe is not None:
@@ -284,7 +282,7 @@ class ForwardRecovery:
         may_be_under_way = finding is ProbeFinding.CANNOT_TELL and self._tool.is_restorable and may_be_hidden
         if may_have_effect and may_be_under_way and workflow.patched("an update may be under way"):
             finding = ProbeFinding.UNAVAILABLE
-        is_found_bare = finding is ProbeFinding.EFFECT and self._step.forward.result is None and not self._step.polling
+        is_found_bare = finding is ProbeFinding.EFFECT and self._step.record.result is None and not self._step.polling
         evidence = RecoveryEvidence(
             finding=finding,
             may_have_effect=may_have_effect,
@@ -335,7 +333,7 @@ class ForwardRecovery:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)
             # A late copy of the undo would remove the effect of the resend.
-            return step.undo.status is not CompensationStatus.FAILED and step.undo.lands_until is None
+            return step.record.compensation is not CompensationStatus.FAILED and step.record.undo_lands_until is None
         finally:
             step.record_undone_part()
 
@@ -451,7 +449,7 @@ class ForwardRecovery:
     @property
     def _has_guaranteed_attempt(self) -> bool:
         """Whether a retry is due whatever the deadline, because it is safe and needs no long wait."""
-        is_safe = self._tool.repeatable or not self._step.forward.has_unanswered_attempt
+        is_safe = self._tool.repeatable or not self._step.record.stray_attempt
         return is_safe and self._attempts < MIN_ATTEMPTS and self._pauses < MIN_ATTEMPTS
 
     @property
@@ -484,7 +482,7 @@ class ForwardRecovery:
     def _continues_in_background(self) -> bool:
         """Whether giving up would need an operator, since the saga can't roll back, and the run can finish later."""
         step = self._step
-        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.forward.has_unanswered_attempt)
+        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.record.stray_attempt)
         is_enabled = (
             bool(self._timeout) and step.client_options.can_finish_later and not step.scheduling.stopped_by_rollback
         )
@@ -502,7 +500,7 @@ class ForwardRecovery:
             return False
         if step.scheduling.cancelled_by_client or step.client.run_has_ended:
             return True
-        if step.irreversible and step.forward.has_unanswered_attempt and self._tool.repeatable:
+        if step.irreversible and step.record.stray_attempt and self._tool.repeatable:
             # Its outcome decides whether the saga may roll back, and a retry is the surest way to learn that.
             return step.scheduling.stopped_by_rollback and step.client.orphaned
         is_cancelled = step.irreversible and self._ledger.is_cancelled_before_pivot
@@ -517,7 +515,7 @@ class ForwardRecovery:
         if not tool.idempotent or tool.undo is None or tool.is_restorable or tool.undoes_by_key or self._ledger.pivoted:
             return False
         # A call that its provider has accepted as pending has had its answer.
-        is_unanswered = step.forward.outcome is CallOutcome.UNKNOWN and step.call.reference is None
+        is_unanswered = step.outcome is CallOutcome.UNKNOWN and step.call.reference is None
         has_lost_caller = fault.not_called or step.client.orphaned or step.client.is_unreachable
         return is_unanswered and (self._is_interrupted or has_lost_caller)
 
@@ -567,9 +565,9 @@ class ForwardRecovery:
         # A key only repeats an answer, so its resends may have ended long before the probe can confirm that.
         awaits_probe = step.has_doubtful_answer and self._tool.probe is not None and self._tool.repeatable
         needs_lock = self._tool.probes_by_values and not self._tool.repeatable
-        if step.forward.has_unanswered_attempt and (awaits_probe or needs_lock):
+        if step.record.stray_attempt and (awaits_probe or needs_lock):
             await uninterrupted(self._outwait_lag())
-        if not step.forward.has_unanswered_attempt:
+        if not step.record.stray_attempt:
             _record_no_effect(step, fault)
             return
 
@@ -594,7 +592,7 @@ class ForwardRecovery:
                 step.forward.record_partial_effect()
             record_probe(step, self._probed, unanswered_since=self._hidden_until - step.window)
         # The caller can't continue without a result, so a call that has landed without one has to be undone.
-        if step.forward.outcome is CallOutcome.DONE and step.forward.result is None:
+        if step.outcome is CallOutcome.DONE and step.record.result is None:
             step.fail(CallOutcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
 
 
@@ -617,7 +615,7 @@ def record_probe(step: SagaStep, probed: ProbeOutput, *, unanswered_since: datet
     - An irreversible step stays unknown too, and ``probe_pivot`` watches it until its request can no longer arrive.
     """
     if probed.answer is ProbeAnswer.LANDED:
-        step.forward.succeed(step.forward.result)
+        step.forward.succeed(step.record.result)
     elif step.irreversible and probed.failure:
         # The provider says that the call has failed for good.
         step.forward.revise_outcome(CallOutcome.REFUSED)

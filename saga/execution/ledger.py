@@ -90,7 +90,7 @@ class SagaLedger:
         waits = [
             step.polling.pending
             for step in self.steps
-            if step.polling and step.undo.status is not CompensationStatus.FAILED
+            if step.polling and step.record.compensation is not CompensationStatus.FAILED
         ]
         recoveries = [step.forward.recovery for step in self.steps if step.forward.recovery]
         return (*waits, *recoveries)
@@ -98,9 +98,7 @@ class SagaLedger:
     @property
     def pivoted(self) -> bool:
         """Whether an irreversible step had, or may have had, its effect: from then on the saga only goes forward."""
-        return any(
-            step.irreversible and step.forward.outcome in {CallOutcome.DONE, CallOutcome.UNKNOWN} for step in self.steps
-        )
+        return any(step.irreversible and step.outcome in {CallOutcome.DONE, CallOutcome.UNKNOWN} for step in self.steps)
 
     @property
     def is_cancelled_before_pivot(self) -> bool:
@@ -187,7 +185,7 @@ class SagaLedger:
         effects = [
             step
             for step in self.steps
-            if step.tool.effect is not EffectKind.READ and not (step.once_per.is_duplicate or step.is_pause)
+            if step.tool.effect is not EffectKind.READ and not (step.once_per.is_duplicate or step.record.is_pause)
         ]
         # A saga that has only got earlier results needs a record, or "the last order" would be the one before it.
         has_repeat = report.state in LASTING and any(step.was_done_before for step in self.steps)
@@ -239,7 +237,9 @@ class SagaLedger:
         return tuple(
             FailedCall(step.tool.name, step.no, as_one_line(without_detail(failure.message)))
             for step in self.steps
-            if (failure := step.forward.failure) and failure.kind is not CauseKind.CANCELLED and not step.is_pause
+            if (failure := step.forward.failure)
+            and failure.kind is not CauseKind.CANCELLED
+            and not step.record.is_pause
         )
 
     def _for_record(self, step: SagaStep) -> RecordedStep:

@@ -22,4 +22,4 @@ def record_saga_metrics(state: SagaState, rollback_began: datetime | None) -> No
 def count_undo(step: SagaStep) -> None:
     """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it will be retried."""
     undos = workflow.metric_meter().create_counter("countermand_undos", "Undos that have ended, by tool and outcome.")
-    undos.add(1, {"tool": step.tool.name, "outcome": step.undo.status})
+    undos.add(1, {"tool": step.tool.name, "outcome": step.record.compensation})

@@ -55,7 +55,7 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
             call, that may still land, so this also marks the step as having an unanswered attempt.
     """
     recorded = await _steps_recorded_by_all_runs(ledger.saga_id)
-    undone = {step.no for step in recorded if step.undo.status is not CompensationStatus.NONE}
+    undone = {step.no for step in recorded if step.record.compensation is not CompensationStatus.NONE}
 
     relied_on = ledger.steps
     if before is not None:
@@ -70,7 +70,7 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
                 next_step.record_baseline(baseline.model_copy(update={"earlier": None}))
 
     for step in relied_on:
-        counts_as_done = step.may_be_in_effect and step.forward.outcome is CallOutcome.DONE
+        counts_as_done = step.may_be_in_effect and step.outcome is CallOutcome.DONE
         if counts_as_done and step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
 
@@ -94,14 +94,14 @@ async def recall_call(ledger: SagaLedger, step: SagaStep, point: str) -> bool:
         ledger.fail(step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, NOT_RUN_AFTER_RESET))
         return True
 
-    has_result = earlier.forward.outcome is CallOutcome.DONE and earlier.forward.result is not None
+    has_result = earlier.outcome is CallOutcome.DONE and earlier.record.result is not None
     # A history may show less of a failed call than this run knows, such as the part of it that was done.
-    if step.forward.outcome is CallOutcome.UNKNOWN and not has_result:
+    if step.outcome is CallOutcome.UNKNOWN and not has_result:
         return True
     step.take_over(earlier)
-    if earlier.forward.outcome is CallOutcome.REFUSED:
+    if earlier.outcome is CallOutcome.REFUSED:
         # A recorded step has one message, for its call or its undo.
-        step.refuse(earlier.undo.error)
+        step.refuse(earlier.record.message)
     elif not has_result:
         step.fail(CallOutcome.UNKNOWN, CauseKind.TERMINATED, "it was sent before its workflow was reset")
     return True
@@ -114,12 +114,12 @@ async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:
 
 async def recall_unanswered_undo(step: SagaStep) -> None:
     """Record in a step until when an undo that an earlier run has sent may land, so that its locks last that long."""
-    recheck_no = step.undo.recheck.no if step.undo.recheck else 0
+    recheck_no = step.record.check.no if step.record.check else 0
     if not step.tool.undo_needs_locks or not first_reached_after_reset(f"undo {step.undo_key}, recheck {recheck_no}"):
         return
     for recorded in await uninterrupted(_steps_recorded_by_all_runs(step.call.saga_id)):
-        if recorded.call.step_id == step.call.step_id and recorded.undo.lands_until:
-            step.undo.record_unanswered_attempt(recorded.undo.lands_until)
+        if recorded.call.step_id == step.call.step_id and recorded.record.undo_lands_until:
+            step.undo.record_unanswered_attempt(recorded.record.undo_lands_until)
 
 
 @activity.defn(name="steps_of_all_runs")
@@ -177,7 +177,7 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[SagaStep]:
 def _missing(recorded: list[SagaStep], ledger: SagaLedger) -> list[SagaStep]:
     """The recorded steps that may be in effect and that this run's ledger lacks."""
     # A step that was refused in this run does not account for the same call of an earlier run, which may have landed.
-    own = [step for step in ledger.steps if step.forward.outcome is not CallOutcome.REFUSED]
+    own = [step for step in ledger.steps if step.outcome is not CallOutcome.REFUSED]
     in_effect = [step for step in recorded if not step.leaves_no_effect]
 
     def is_repeated(step: SagaStep) -> bool:

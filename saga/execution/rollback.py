@@ -85,10 +85,10 @@ async def _find_outcomes(ledger: SagaLedger) -> None:
     ledger.add_orphans(orphans)
 
     for step in ledger.steps:
-        if not step.irreversible or step.forward.outcome is not CallOutcome.UNKNOWN:
+        if not step.irreversible or step.outcome is not CallOutcome.UNKNOWN:
             continue
         # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
-        if step.forward.partly_done or step.undo.watched_since or step.tool.probe is None:
+        if step.record.partly_done or step.record.watched_since or step.tool.probe is None:
             continue
         began = workflow.now()
         record_probe(step, await _probe_while_it_may_lag(step), unanswered_since=began)
@@ -117,13 +117,13 @@ async def _undo_unless_pivoted(ledger: SagaLedger) -> None:
     if all(_awaits_probe(pivot, ledger) for pivot in pivots):
         # No irreversible call is known to have landed. ``probe_pivot`` finds out whether these undos may run.
         for step in in_effect:
-            if step.undo.status is not CompensationStatus.UNCLEAR:
+            if step.record.compensation is not CompensationStatus.UNCLEAR:
                 step.undo.schedule()
         ledger.enter(SagaState.COMPENSATING)
         return
 
     for pivot in pivots:
-        if pivot.undo.watched_since:
+        if pivot.record.watched_since:
             # Nothing is undone either way. But the watch continues, so no operator has to find out whether it landed.
             pivot.undo.schedule()
     ledger.enter(SagaState.NEEDS_ATTENTION)
@@ -136,9 +136,9 @@ def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
     landed" would prove nothing.
     """
     was_pending = step.call.reference is not None
-    if step.forward.outcome is not CallOutcome.UNKNOWN or was_pending:
+    if step.outcome is not CallOutcome.UNKNOWN or was_pending:
         return False
-    is_watched = step.undo.watched_since is not None
+    is_watched = step.record.watched_since is not None
     # A probe that could not reach its provider is retried in the background, for the duration ``heal_for``.
     is_probe_retried = step.forward.probe_unavailable and bool(ledger.options.heal_for)
     return is_watched or is_probe_retried
@@ -195,10 +195,10 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
 
 
 def _needs_undo(step: SagaStep) -> bool:
-    if step.undo.status is CompensationStatus.UNCLEAR:
+    if step.record.compensation is CompensationStatus.UNCLEAR:
         # Its undo has run, and a second one could remove an equal effect.
         return False
-    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect and not step.undo.is_left
+    return step.may_be_in_effect and not step.irreversible and not step.record.is_settled and not step.record.is_left
 
 
 async def stop_steps(steps: list[SagaStep]) -> None:
@@ -221,5 +221,5 @@ async def stop_steps(steps: list[SagaStep]) -> None:
 
     # A step that has no outcome by now has never begun to run.
     for step in steps:
-        if step.forward.outcome is None:
+        if step.outcome is None:
             step.cancel_before_call()

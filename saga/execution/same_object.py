@@ -49,13 +49,13 @@ def _concerns_object_of(update: SagaStep, step: SagaStep) -> bool:
         return True
 
     # A result that is no object is recorded in the field "result".
-    result = step.forward.result or {}
+    result = step.record.result or {}
     if step.tool.result_ids:
         forms: JsonValue = [result, result.get("result")]
         return any(names & _texts_at(forms, path) for path in step.tool.result_ids)
 
     new_names = names - {value for _, value in given}
-    snapshot = update.forward.snapshot
+    snapshot = update.record.snapshot
     looked_up = naming | _fields_in(snapshot.before if snapshot else None)
     return any(
         value in new_names and (not value.isdecimal() or field == "result" or (field, value) in looked_up)
@@ -86,5 +86,5 @@ def _has_equal_value(update: SagaStep, step: SagaStep) -> bool:
     """The rule by which the histories of 0.7 have to replay: the step has any value that shows in the update's lock."""
     locks = update.call.locks
     values = {value for _, value in _fields_in(update.args) if any(value in lock for lock in locks)}
-    of_step = {value for _, value in _fields_in([step.args, step.forward.result])}
+    of_step = {value for _, value in _fields_in([step.args, step.record.result])}
     return not {*values, *locks}.isdisjoint({*of_step, *step.call.locks})

@@ -31,7 +31,7 @@ class InFlightBytesLimiter:
 
     async def acquire(self, step: SagaStep) -> None:
         """Wait until a call may be sent. Raises ``CancelledError`` if it is cancelled first."""
-        size = json_bytes(step.args) + _snapshot_bytes(step)
+        size = json_bytes(step.args) + _snapshot_bytes(step.record)
         # All waiting calls wake up when there is room for one of them, so each has to check again.
         while not self._fits(size):
             await workflow.wait_condition(lambda: self._fits(size))
@@ -95,9 +95,8 @@ def slim(steps: Iterable[RecordedStep], budget: int = TRANSFER_BYTES) -> tuple[R
     return tuple(slimmed)
 
 
-def _snapshot_bytes(step: SagaStep | RecordedStep) -> int:
-    snapshot = step.forward.snapshot if isinstance(step, SagaStep) else step.snapshot
-    return 0 if snapshot is None else json_bytes(snapshot.model_dump())
+def _snapshot_bytes(step: RecordedStep) -> int:
+    return 0 if step.snapshot is None else json_bytes(step.snapshot.model_dump())
 
 
 def repeated_steps(steps: Iterable[SagaStep]) -> tuple[RecordedStep, ...]:
@@ -109,6 +108,6 @@ def same_call(step: SagaStep, other: SagaStep) -> bool:
     """Whether two runs' steps are the same call: same number, tool and arguments."""
     if step.no != other.no or step.tool.name != other.tool.name:
         return False
-    if step.payload_ref is None and other.payload_ref is None:
+    if step.record.left_out is None and other.record.left_out is None:
         return step.args == other.args
-    return args_digest(step) == args_digest(other)
+    return args_digest(step.record) == args_digest(other.record)

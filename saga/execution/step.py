@@ -1,7 +1,7 @@
 """A step: one tool call of a saga, and its row in the ledger.
 
-A step has a ``forward.outcome`` for its call, and an ``undo.status``. Most of this module derives from these whether
-the call can still be in effect. That is hard only after an unanswered attempt::
+A step's record has the ``outcome`` of its call, and the ``compensation``. Most of this module derives from these
+whether the call can still be in effect. That is hard only after an unanswered attempt::
 
     0 s     charge(5) times out             the outcome is unknown
     1 s     the undo finds no charge        that proves nothing yet, so the saga watches for a late request
@@ -16,7 +16,7 @@ A fenced tool needs no rechecks, because its provider rejects a call that arrive
 ``CompensationStatus.PENDING`` is broader: it covers any undo that is due and unfinished.
 """
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Self
 
@@ -28,6 +28,7 @@ from countermand.saga.execution.step_state import (
     ClientProcessState,
     ForwardCallState,
     OncePerState,
+    RecordHolder,
     SchedulingState,
     UndoState,
 )
@@ -47,7 +48,7 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, PayloadRef, ProbeBaseline, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeBaseline, StepContext
 
 _RECHECK_BACKOFF = Backoff(5)
 """Each recheck doubles the time of the watch: a five-minute watch has seven, and one of a day has sixteen."""
@@ -57,119 +58,78 @@ _AT_ONCE = timedelta(milliseconds=1)
 REUSED_PAYMENTS = "a reused payment covers a delivery"
 
 
-@dataclass(eq=False)
-class SagaStep:
-    """One tool call: what was requested, what its attempts did, and the state of its undo.
+_ONLY_FOLDED = dict.fromkeys(("started", "undo_started", "undo_ended", "probe", "known_part")) | {
+    "follows_lost_attempt": False
+}
+"""What only the fold reads from a history. A live step does not keep these up to date, so it must not pass them on."""
 
-    Steps are compared by identity.
+
+class SagaStep(RecordHolder):
+    """One tool call: its stored ``record``, and what its workflow needs to run it. Steps are compared by identity.
 
     Attributes:
-        payload_ref: The digests of the arguments and result, if these were too large to pass between workflows.
-        polling: Set while the call or its undo is pending at the provider.
-        inner_keys: The keys with which its undos have called declared tools.
+        polling: The timer of the record's ``pending``, while the call or its undo is pending at the provider.
     """
 
-    tool: ToolSpec
-    call: StepContext
-    args: JsonObject
-    payload_ref: PayloadRef | None = None
-    client_options: ClientCallOptions = field(default_factory=ClientCallOptions)
-    inner_rules: InnerCallRules = DEFAULT_RULES
+    def __init__(self, tool: ToolSpec, record: RecordedStep) -> None:
+        super().__init__(record)
+        self.tool = tool
+        self.client_options = ClientCallOptions()
+        self.inner_rules = DEFAULT_RULES
+        self.scheduling = SchedulingState()
+        self.once_per = OncePerState()
+        self.client = ClientProcessState()
+        self.forward = ForwardCallState.ended(self)
+        self.undo = UndoState(self, has_failed=record.compensation is CompensationStatus.FAILED)
+        self.polling = PollSchedule(record.pending) if record.pending else None
 
-    scheduling: SchedulingState = field(default_factory=SchedulingState)
-    once_per: OncePerState = field(default_factory=OncePerState)
-    client: ClientProcessState = field(default_factory=ClientProcessState)
-    forward: ForwardCallState = field(default_factory=ForwardCallState)
-    undo: UndoState = field(default_factory=UndoState)
-    polling: PollSchedule | None = None
-    inner_keys: tuple[str, ...] = ()
+    @classmethod
+    def new(cls, tool: ToolSpec, call: StepContext, args: JsonObject, *, action: str = "") -> Self:
+        """The step of a call that is yet to be made, with its ``once_per`` action."""
+        record = RecordedStep.model_construct(
+            tool=tool.name, call=call, args=args, outcome=CallOutcome.UNKNOWN, stray_attempt=False
+        )
+        step = cls(tool, record)
+        step.forward.is_open = True
+        step.once_per.action = action
+        return step
 
     @classmethod
     def of(cls, recorded: RecordedStep, tools: Toolset) -> Self:
-        """Rebuild a step of another workflow or run from its recorded form.
+        """Continue a step of another workflow or run.
 
         Raises:
             ToolMissing: The step's tool is not in ``tools``.
         """
-        # A step is rebuilt only to be undone, so polling resumes for a pending undo, but not for a pending call.
-        undo_wait = None
-        if recorded.pending and recorded.pending.undo:
-            undo_wait = PollSchedule(recorded.pending)
-        return cls(
-            tool=tools.named(recorded.tool),
-            call=recorded.call,
-            args=recorded.args,
-            payload_ref=recorded.left_out,
-            forward=ForwardCallState(
-                outcome=recorded.outcome,
-                result=recorded.result,
-                answer=recorded.answer,
-                succeeded_at=recorded.ended,
-                snapshot=recorded.snapshot,
-                has_unanswered_attempt=recorded.stray_attempt,
-                has_lost_attempt=recorded.lost_attempt,
-                partly_done=recorded.partly_done,
-                is_late=recorded.is_late,
-                has_paused=recorded.is_pause,
-            ),
-            undo=UndoState(
-                status=recorded.compensation,
-                no=recorded.undo_no,
-                error=recorded.message,
-                has_failed=recorded.compensation is CompensationStatus.FAILED,
-                evidence=recorded.evidence,
-                unclear_answer=recorded.unclear_answer,
-                recheck=recorded.check,
-                watched_since=recorded.watched_since,
-                lands_until=recorded.undo_lands_until,
-                reverted_at=recorded.failed_undo,
-                conflict=recorded.conflict,
-                vouched_by=recorded.vouched_by,
-                has_removed_part=recorded.has_removed_part,
-                keeps_effect=recorded.is_settled,
-                is_conflict_accepted=recorded.is_conflict_accepted,
-                is_given_up=recorded.is_given_up,
-            ),
-            polling=undo_wait,
-            inner_keys=recorded.inner_keys,
-        )
+        tool = tools.named(recorded.tool)
+        # A step is continued only to be undone, so polling resumes for a pending undo, but not for a pending call.
+        pending = recorded.pending if recorded.pending and recorded.pending.undo else None
+        is_pause = recorded.is_pause and recorded.outcome is CallOutcome.REFUSED
+        return cls(tool, recorded.changed(tool=tool.name, pending=pending, is_pause=is_pause, **_ONLY_FOLDED))
 
     def recorded(self) -> RecordedStep:
-        """Return the step in serializable form, for the record or for another workflow."""
-        return RecordedStep(
-            tool=self.tool.name,
-            call=self.call,
-            args=self.args,
-            # A call that has no outcome yet may have its effect at any time.
-            outcome=self.forward.outcome or CallOutcome.UNKNOWN,
-            result=self.forward.result,
-            answer=self.forward.answer,
-            ended=self.forward.succeeded_at,
-            snapshot=self.forward.snapshot,
-            vouched_by=self.undo.vouched_by,
-            is_settled=self.undo.keeps_effect,
-            is_conflict_accepted=self.undo.is_conflict_accepted,
-            is_given_up=self.undo.is_given_up,
-            conflict=self.undo.conflict,
-            compensation=self.undo.status,
-            undo_no=self.undo.no,
-            evidence=self.undo.evidence,
-            unclear_answer=self.undo.unclear_answer,
-            check=self.undo.recheck,
-            watched_since=self.undo.watched_since,
-            undo_lands_until=self.undo.lands_until,
-            message=self.undo.error,
-            failed_undo=self.undo.reverted_at,
-            left_out=self.payload_ref,
-            stray_attempt=self.forward.has_unanswered_attempt,
-            lost_attempt=self.forward.has_lost_attempt,
-            partly_done=self.forward.partly_done,
-            has_removed_part=self.undo.has_removed_part,
-            is_late=self.forward.is_late,
-            is_pause=self.is_pause,
-            pending=self.polling.pending if self.polling else None,
-            inner_keys=self.inner_keys,
-        )
+        """The record as it may leave the workflow: validated, which masks and shortens its texts."""
+        return RecordedStep(**vars(self.record))
+
+    @property
+    def call(self) -> StepContext:
+        """What the tool is told about its call."""
+        return self.record.call
+
+    @property
+    def args(self) -> JsonObject:
+        """The call's arguments."""
+        return self.record.args
+
+    @property
+    def outcome(self) -> CallOutcome | None:
+        """How the call has ended; None while it runs or is pending. Its record then says ``UNKNOWN``."""
+        return None if self.forward.is_open else self.record.outcome
+
+    @property
+    def was_built_on(self) -> bool:
+        """Whether the call's caller has got its result."""
+        return self.outcome is CallOutcome.DONE and not self.record.is_late
 
     @property
     def no(self) -> int:
@@ -190,9 +150,9 @@ class SagaStep:
         The key changes only if an earlier undo found nothing or was reverted, since the provider would repeat its
         response to the old key. After an undo that had its effect, another key could refund twice.
         """
-        suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
-        if self.undo.reverted_at:
-            suffix += f":{self.undo.reverted_at.isoformat()}"
+        suffix = self.record.check.key_suffix if self.record.check else ""
+        if self.record.failed_undo:
+            suffix += f":{self.record.failed_undo.isoformat()}"
         return undo_key_of(self.call.step_key, suffix, undone_parts=self.call.undone_parts)
 
     @property
@@ -212,111 +172,108 @@ class SagaStep:
     @property
     def was_done_before(self) -> bool:
         """Whether the step reused the result of an earlier call (``once_per``)."""
-        return self.once_per.is_duplicate and self.forward.outcome is CallOutcome.DONE
+        return self.once_per.is_duplicate and self.outcome is CallOutcome.DONE
 
     @property
     def reuses_payment(self) -> bool:
         """Whether the step repeats an earlier call for a ``purchase``, on which a delivery may then rely."""
-        is_reused = self.once_per.is_duplicate and self.forward.outcome is not CallOutcome.REFUSED
+        is_reused = self.once_per.is_duplicate and self.outcome is not CallOutcome.REFUSED
         return is_reused and self.tool.purchase is not None and workflow.patched(REUSED_PAYMENTS)
 
     @property
     def may_be_in_effect(self) -> bool:
-        """True if the call may have taken effect and has not been undone."""
-        return (
-            self.tool.effect is not EffectKind.READ
-            and not self.once_per.is_duplicate
-            and self.forward.outcome is not CallOutcome.REFUSED
-            and self.undo.status not in {CompensationStatus.DONE, CompensationStatus.NOOP}
-        )
+        """True if the record is ``in_effect``, and the call has an effect of its own: it is no read or duplicate."""
+        return self.record.in_effect and self.tool.effect is not EffectKind.READ and not self.once_per.is_duplicate
 
     @property
     def was_undone(self) -> bool:
         """True if the step's undo, or one of the rechecks since, removed an effect."""
-        if self.undo.status is CompensationStatus.DONE:
+        if self.record.compensation is CompensationStatus.DONE:
             return True
-        return self.undo.recheck is not None and self.undo.recheck.was_undone
+        return self.record.check is not None and self.record.check.was_undone
 
     @property
     def may_land_late(self) -> bool:
         """True if an attempt got no response, and nothing but time can show that it will not take effect."""
-        if not self.forward.has_unanswered_attempt or self.tool.fenced:
+        if not self.record.stray_attempt or self.tool.fenced:
             return False
         if self.tool.repeatable or self.tool.undoes_by_key:
             # The call may have been sent several times, so one effect that was found rules out no other.
             return True
         if self.is_unconfirmed_update:
             return True
-        if self.forward.outcome in {CallOutcome.DONE, CallOutcome.REFUSED}:
+        if self.outcome in {CallOutcome.DONE, CallOutcome.REFUSED}:
             # Without a key, only the last attempt was still open, and its outcome has been found out since.
             return False
-        if self.undo.recheck is not None:
+        if self.record.check is not None:
             # A recheck may have undone one late request, and another may follow: an HTTP client that gets no response
             # may resend its request.
             return True
         # If an undo has found the whole effect of that attempt, no more can arrive.
-        return not self.was_undone or self.forward.partly_done
+        return not self.was_undone or self.record.partly_done
 
     @property
     def is_unconfirmed_update(self) -> bool:
         """True if an update without a response counts as done, because its object had the intended values already."""
-        snapshot = self.forward.snapshot
-        is_unanswered = self.forward.has_unanswered_attempt and not self.tool.repeatable
+        snapshot = self.record.snapshot
+        is_unanswered = self.record.stray_attempt and not self.tool.repeatable
         return is_unanswered and snapshot is not None and snapshot.changed_nothing
 
     @property
     def request_lands_until(self) -> datetime | None:
         """Until when a request that the saga no longer waits for may change the object of the step's locks."""
-        if self.is_unconfirmed_update and self.forward.succeeded_at is not None:
-            return self.forward.succeeded_at + self.window
-        return self.undo.lands_until
+        if self.is_unconfirmed_update and self.record.ended is not None:
+            return self.record.ended + self.window
+        return self.record.undo_lands_until
 
     @property
     def window(self) -> timedelta:
         """For how long finding no effect proves nothing: a request may be on its way, or its effect not visible yet."""
         if not self.may_land_late:
             return self.tool.visible_within
-        still_running = self.tool.timeout if self.forward.has_lost_attempt else timedelta()
+        still_running = self.tool.timeout if self.record.lost_attempt else timedelta()
         return still_running + self.tool.late_window(self.call)
 
     @property
     def must_show(self) -> bool:
         """True if the call has succeeded so long ago that its provider can no longer hide the effect."""
-        since = self.forward.succeeded_at
+        since = self.record.ended
         return since is not None and workflow.now() - since >= self.tool.visible_within
 
     @property
     def awaits_recheck(self) -> bool:
         """True if the step was undone, but an attempt may still arrive, or its effect may not be visible yet."""
-        if self.undo.status not in {CompensationStatus.DONE, CompensationStatus.NOOP, CompensationStatus.UNCLEAR}:
+        if self.record.compensation not in {
+            CompensationStatus.DONE,
+            CompensationStatus.NOOP,
+            CompensationStatus.UNCLEAR,
+        }:
             return False
-        if self.undo.recheck is not None and self.undo.recheck.is_last:
+        if self.record.check is not None and self.record.check.is_last:
             return False
-        return self.may_land_late or self.undo.evidence == "doubtful"
+        return self.may_land_late or self.record.evidence == "doubtful"
 
     @property
     def stays_unclear(self) -> bool:
         """True if nothing says whether the step's undo has worked, and no recheck will."""
-        return self.undo.status is CompensationStatus.UNCLEAR and not self.awaits_recheck
+        return self.record.compensation is CompensationStatus.UNCLEAR and not self.awaits_recheck
 
     @property
     def has_doubtful_answer(self) -> bool:
         """True if the call has returned, and nothing has shown since what it has done."""
-        return bool(self.forward.answer) and self.forward.result is None
+        return bool(self.record.answer) and self.record.result is None
 
     @property
     def is_undo_for_unanswered_attempt(self) -> bool:
         """True if the next undo looks for an effect that the provider has never confirmed or accepted."""
         if self.call.reference is not None:
             return False
-        return self.forward.outcome is CallOutcome.UNKNOWN or (
-            self.undo.recheck is not None and self.forward.has_unanswered_attempt
-        )
+        return self.outcome is CallOutcome.UNKNOWN or (self.record.check is not None and self.record.stray_attempt)
 
     @property
     def must_be_asked(self) -> bool:
         """True if the step's ``undoable`` has to say yes before its saga's next undo. An undo under way asks itself."""
-        is_ahead = self.undo.status is CompensationStatus.PENDING and self.undo.no is None
+        is_ahead = self.record.compensation is CompensationStatus.PENDING and self.record.undo_no is None
         return is_ahead and self.tool.undoable is not None and not (self.undo.is_allowed or self.undo.is_forced)
 
     @property
@@ -329,33 +286,33 @@ class SagaStep:
         if self.stays_unclear:
             return False
         if self.may_land_late:
-            return self.tool.undoable is not None and self.forward.result is None and self.is_residual
+            return self.tool.undoable is not None and self.record.result is None and self.is_residual
         if self.tool.undo_names_effect or self.tool.is_restorable:
             return False
-        return self.awaits_recheck or (self.undo.recheck is not None and self.may_be_in_effect)
+        return self.awaits_recheck or (self.record.check is not None and self.may_be_in_effect)
 
     @property
     def is_being_rechecked(self) -> bool:
         """True if the undo that is under way is a recheck."""
-        return self.undo.recheck is not None and self.undo.status is CompensationStatus.PENDING
+        return self.record.check is not None and self.record.compensation is CompensationStatus.PENDING
 
     @property
     def is_watched(self) -> bool:
         """True if no effect is known to remain, and the saga only watches for a late request."""
         if self.irreversible:
             # Such a step has no undo: ``PENDING`` means that it is being probed. Retries begin when its watch is over.
-            is_being_probed = self.undo.status is CompensationStatus.PENDING
-            return is_being_probed and self.undo.watched_since is not None and self.undo.retries is None
+            is_being_probed = self.record.compensation is CompensationStatus.PENDING
+            return is_being_probed and self.record.watched_since is not None and self.undo.retries is None
         has_rechecks_left = self.awaits_recheck or self.is_being_rechecked
         # While ``polling`` is set, the provider is still working on an undo, so an effect may remain.
-        return self.may_land_late and self.polling is None and has_rechecks_left and not self.undo.unclear_answer
+        return self.may_land_late and self.polling is None and has_rechecks_left and not self.record.unclear_answer
 
     @property
     def is_retried(self) -> bool:
         """True if the step's undo or probe is being tried. If that lasts, operators hear of a slow rollback."""
-        if self.undo.status is not CompensationStatus.PENDING or self.polling is not None:
+        if self.record.compensation is not CompensationStatus.PENDING or self.polling is not None:
             return False
-        if self.is_watched or self.undo.unclear_answer:
+        if self.is_watched or self.record.unclear_answer:
             # A recheck is routine. It counts only once it fails and is retried.
             return self.undo.retries is not None and self.undo.retries.attempts > 1
         return True
@@ -370,14 +327,14 @@ class SagaStep:
         """True if the call is known to have had its effect, and no undo has begun."""
         return (
             self.may_be_in_effect
-            and self.forward.outcome is CallOutcome.DONE
-            and self.undo.status is CompensationStatus.NONE
+            and self.outcome is CallOutcome.DONE
+            and self.record.compensation is CompensationStatus.NONE
         )
 
     @property
     def is_residual(self) -> bool:
         """True if the step may have an effect that its saga's rollback should have removed."""
-        return not self.leaves_no_effect and not self.undo.keeps_effect
+        return not self.leaves_no_effect and not self.record.is_settled
 
     @property
     def reported_outcome(self) -> CallOutcome | None:
@@ -388,44 +345,39 @@ class SagaStep:
         """
         was_refused = self.forward.failure is not None and self.forward.failure.kind is CauseKind.REFUSED
         # A call that was partly done has a result, or else a probe has seen its effect.
-        has_had_effect = self.forward.result is not None or self.verified
+        has_had_effect = self.record.result is not None or self.verified
         if was_refused and self.leaves_no_effect and not has_had_effect:
             return CallOutcome.REFUSED
-        return self.forward.outcome
-
-    @property
-    def is_pause(self) -> bool:
-        """True if its run has paused before the effect. The call gets another step, so no report shows this one."""
-        return self.forward.has_paused and self.forward.outcome is CallOutcome.REFUSED
+        return self.outcome
 
     @property
     def verified(self) -> bool:
         """True if the step leaves no effect, and its probe has confirmed that."""
-        return self.undo.evidence == "verified" and self.leaves_no_effect
+        return self.record.evidence == "verified" and self.leaves_no_effect
 
     @property
     def needs_operator(self) -> bool:
         """True if the step may be in effect, and no undo is under way or has answered."""
-        has_no_undo = self.undo.status not in {CompensationStatus.PENDING, CompensationStatus.UNCLEAR}
+        has_no_undo = self.record.compensation not in {CompensationStatus.PENDING, CompensationStatus.UNCLEAR}
         return self.may_be_in_effect and has_no_undo
 
     @property
     def is_waiting(self) -> bool:
         """True if the call was neither launched, queued nor refused, as while it waits for an approval."""
-        return self.scheduling.task is None and self.forward.outcome is None and not self.scheduling.queued
+        return self.scheduling.task is None and self.outcome is None and not self.scheduling.queued
 
     @property
     def in_doubt(self) -> bool:
         """True if the outcome is unknown, and no response, key or probe can identify the effect."""
-        has_result_ref = self.payload_ref is not None and bool(self.payload_ref.result)
-        has_result = self.forward.result is not None or has_result_ref
+        has_result_ref = self.record.left_out is not None and bool(self.record.left_out.result)
+        has_result = self.record.result is not None or has_result_ref
         can_be_probed = self.tool.has_exact_lookup if self.has_doubtful_answer else self.tool.probe is not None
         can_be_identified = has_result or self.tool.undoes_without_result(self.call) or can_be_probed
-        return self.forward.outcome is CallOutcome.UNKNOWN and not can_be_identified
+        return self.outcome is CallOutcome.UNKNOWN and not can_be_identified
 
     async def until_next_recheck(self) -> bool:
         """Wait until the next recheck or probe is due, and return whether the step's window is over then."""
-        watched_since = self.undo.watched_since or workflow.now()
+        watched_since = self.record.watched_since or workflow.now()
         self.undo.watch_from(watched_since)
         elapsed = workflow.now() - watched_since
         left = self.window - elapsed
@@ -439,50 +391,53 @@ class SagaStep:
 
     def bind_to_client(self, call: StepContext, options: ClientCallOptions) -> None:
         """Connect the step with the client request that ``call`` names."""
-        self.call = call
+        self.change(call=call)
         self.client_options = options
+
+    def _change_call(self, **fields: object) -> None:
+        self.change(call=self.call.model_copy(update=fields))
 
     def link_to_reservation(self, reservation: SagaStep) -> None:
         """Name the call's reservation in the activity's input, so that every workflow that undoes it knows that."""
-        self.call = self.call.model_copy(update={"reservation": reservation.no})
+        self._change_call(reservation=reservation.no)
 
     def hold_back(self, steps: tuple[int, ...]) -> None:
         """Name the steps that wait for this update's watch, so that every workflow that undoes them knows that."""
-        self.call = self.call.model_copy(update={"holds_back": steps})
+        self._change_call(holds_back=steps)
 
     def record_approval(self, answer: str) -> None:
         """Add an approval to the activity's input, from which a recovery rebuilds the audit entries."""
-        self.call = self.call.model_copy(update={"rule": f"{self.call.rule}.{answer}"})
+        self._change_call(rule=f"{self.call.rule}.{answer}")
 
     def start_attempt(self, attempt: int) -> None:
         """Number the next attempt at the call, from 1."""
-        self.call = self.call.model_copy(update={"attempt": attempt})
+        self._change_call(attempt=attempt)
 
     def count_resend(self) -> None:
         """Record that the next attempt is a resend without a key."""
-        self.call = self.call.model_copy(update={"resends": self.call.resends + 1})
+        self._change_call(resends=self.call.resends + 1)
 
     def record_baseline(self, baseline: ProbeBaseline) -> None:
         """Record what tells the call's effect from equal ones. The next activity's input makes this durable."""
-        self.call = self.call.model_copy(update={"baseline": baseline})
+        self._change_call(baseline=baseline)
 
     def count_undone_part(self) -> None:
         """Record that the next attempt follows the undo of a part, so that its tool gets new keys."""
-        self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
+        self._change_call(undone_parts=self.call.undone_parts + 1)
 
     def record_inner_calls(self, keys: tuple[str, ...]) -> None:
         """Record the keys with which an undo has called declared tools."""
-        self.inner_keys = merged_keys(self.inner_keys, keys)
+        self.change(inner_keys=merged_keys(self.record.inner_keys, keys))
 
     def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
-        self.undo = UndoState(reverted_at=self.undo.reverted_at, lands_until=self.undo.lands_until)
+        self.undo = UndoState.begun_anew(self)
         self.stop_polling()
 
     def resend_for_undo(self, *, on_any_worker: bool) -> None:
         """Mark the further attempts as made only for the undo, which needs their result."""
         queue = None if on_any_worker else self.call.queue
-        self.call = self.call.model_copy(update={"for_undo": True, "queue": queue})
+        self._change_call(for_undo=True, queue=queue)
 
     def isolate_failure(self) -> None:
         """Have the executor undo only this step if it fails, and not the whole saga."""
@@ -491,7 +446,7 @@ class SagaStep:
     def adopt(self, *, queue: str | None, request: str) -> None:
         """Move a running step to the process that has sent its call again. Any further attempt runs there."""
         has_lost_process = self.client.orphaned
-        self.call = self.call.model_copy(update={"queue": queue, "request": request})
+        self._change_call(queue=queue, request=request)
         self.client.adopt()
         self.forward.hold_caller()
         if self.forward.activity is not None and has_lost_process and self.tool.repeatable:
@@ -501,20 +456,19 @@ class SagaStep:
     def take_over(self, earlier: SagaStep) -> None:
         """Continue from what a run before a reset knew of this call, with all that identifies its effect."""
         of_this_run = {"queue": self.call.queue, "request": self.call.request, "reservation": self.call.reservation}
-        self.call = earlier.call.model_copy(update=of_this_run)
-        self.forward = earlier.forward
-        self.payload_ref = earlier.payload_ref
+        self.change(call=earlier.call.model_copy(update=of_this_run))
+        self.forward = ForwardCallState.taken_over(self, earlier.record)
 
     def wait_for(self, pending: Pending, *, undo: bool = False) -> None:
         """Record that the call, or with ``undo`` its undo, is pending at the provider, or still is."""
         if undo:
             call = self.call.model_copy(update={"key": self.undo_key})
         else:
-            self.call = self.call.model_copy(update={"reference": pending.reference})
+            self._change_call(reference=pending.reference)
             call = self.call
 
-        earlier = self.polling.pending if self.polling else None
-        awaited = pending.of_step(self.tool.name, call, workflow.now(), earlier)
+        awaited = pending.of_step(self.tool.name, call, workflow.now(), self.record.pending)
+        self.change(pending=awaited)
         # ``of_step`` keeps the earlier deadline for the same request, so another deadline means another request.
         if self.polling is None or self.polling.pending.deadline != awaited.deadline:
             self.polling = PollSchedule(awaited)
@@ -528,6 +482,7 @@ class SagaStep:
     def stop_polling(self) -> None:
         """End the wait for a pending call or undo."""
         self.polling = None
+        self.change(pending=None)
 
     def record_response(self, output: StepOutput) -> None:
         """Record the outcome of an attempt that got a response, or that the call is pending."""
@@ -569,9 +524,9 @@ class SagaStep:
 
     def value(self) -> BaseModel:
         """The result of a step that is done, or ``Queued`` while it waits in the outbox."""
-        if self.forward.outcome is None:
+        if self.outcome is None:
             return Queued()
-        return load_result(self.tool.result, self.forward.result)
+        return load_result(self.tool.result, self.record.result)
 
     def report(self) -> StepReport:
         """The step as a saga's report shows it."""
@@ -581,11 +536,11 @@ class SagaStep:
             agent=self.call.agent,
             tool=self.tool.name,
             outcome=self.reported_outcome,
-            compensation=reported_compensation(self.undo.status, has_removed_part=self.undo.has_removed_part),
-            undo_no=self.undo.no,
-            queued=self.scheduling.queued and self.forward.outcome is None,
+            compensation=reported_compensation(self.record.compensation, has_removed_part=self.record.has_removed_part),
+            undo_no=self.record.undo_no,
+            queued=self.scheduling.queued and self.outcome is None,
             verified=self.verified,
-            vouched_by=self.undo.vouched_by,
+            vouched_by=self.record.vouched_by,
             repeated=self.was_done_before,
             resends=self.call.resends,
         )

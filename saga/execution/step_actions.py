@@ -62,7 +62,7 @@ def _mark_gone(original: SagaStep, steps: Sequence[SagaStep]) -> None:
     """
     original.once_per.mark_gone()
     for step in steps:
-        is_waiting = step.forward.outcome is None and not step.once_per.claims
+        is_waiting = step.outcome is None and not step.once_per.claims
         is_equal = step.once_per.action == original.once_per.action
         if is_waiting and is_equal and workflow.patched("calls behind a gone effect are repeats"):
             step.once_per.mark_duplicate()
@@ -118,10 +118,10 @@ def _among_own_steps(steps: Sequence[SagaStep], name: str, before: int | None = 
         # A step that has only reused a result has no claim, and one that was refused or undone has freed the action.
         if step.once_per.action != name or not step.once_per.claims or step.leaves_no_effect or step.once_per.is_gone:
             continue
-        is_done = step.forward.outcome is CallOutcome.DONE and step.undo.status is CompensationStatus.NONE
+        is_done = step.outcome is CallOutcome.DONE and step.record.compensation is CompensationStatus.NONE
         is_earlier = before is None or step.no < before
         if is_done and is_earlier:
-            return OncePerStatus(name=name, state="done", result=step.forward.result, args=digest(step.args))
+            return OncePerStatus(name=name, state="done", result=step.record.result, args=digest(step.args))
         return OncePerStatus(name=name, state="undecided")
     return None
 

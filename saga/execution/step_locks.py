@@ -202,14 +202,14 @@ class StepLocks:
     def release_probe_lock(self, step: SagaStep, *, is_visible: bool = False) -> None:
         """Release a step's probe lock, if it has one. ``is_visible`` says that its probe shows its effect already."""
         # A recovery releases the lock that a terminated saga has taken.
-        baseline = step.call.baseline if step.forward.outcome is CallOutcome.UNKNOWN else None
+        baseline = step.call.baseline if step.outcome is CallOutcome.UNKNOWN else None
         name = self._probe_locks.get(step, baseline and baseline.lock)
         if name is None:
             return
         self._probe_locks[step] = None
         is_settled = is_visible or step.leaves_no_effect
         # Once a call is done, a late request with its key adds no effect.
-        hidden_for = step.tool.visible_within if step.forward.outcome is CallOutcome.DONE else step.window
+        hidden_for = step.tool.visible_within if step.outcome is CallOutcome.DONE else step.window
         hidden_until = {} if is_settled else {name: workflow.now() + hidden_for}
         self._send_release(
             LockRelease(keys=(probe_lock_owner(step.call),), at=workflow.now(), hidden_until=hidden_until)

@@ -17,9 +17,9 @@ def residual_of(step: SagaStep, waits_for: SagaStep | None = None) -> Residual:
         return _watching(step)
     if step.stays_unclear:
         return _unclear(step)
-    is_being_undone = step.undo.status is CompensationStatus.PENDING
+    is_being_undone = step.record.compensation is CompensationStatus.PENDING
     # A conflict is out of date once an operator has had the undo run again, or has removed the effect by hand.
-    if step.undo.conflict is not None and not is_being_undone and not step.leaves_no_effect:
+    if step.record.conflict is not None and not is_being_undone and not step.leaves_no_effect:
         return _in_conflict(step)
     return _not_undone(step, waits_for)
 
@@ -28,9 +28,9 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
     """The residual of a step that is neither watched nor in conflict. The first situation that applies is shown."""
     name = step.tool.name
     undo = step.tool.undo_name
-    error = as_one_line(step.undo.error)
-    answer = f"{BEFORE_ANSWER}{step.forward.answer!r}" if step.has_doubtful_answer else ""
-    is_being_undone = step.undo.status is CompensationStatus.PENDING
+    error = as_one_line(step.record.message)
+    answer = f"{BEFORE_ANSWER}{step.record.answer!r}" if step.has_doubtful_answer else ""
+    is_being_undone = step.record.compensation is CompensationStatus.PENDING
     if step.in_doubt:
         status = ResidualStatus.IN_DOUBT
         message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell{answer}"
@@ -45,7 +45,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
         message = f"{name} will be checked again, because its effect was not found yet"
     elif waits_for is not None and waits_for.undo.holds_saga:
         status = ResidualStatus.WAITING
-        progress = "was not run" if step.undo.no is None else "may have had its effect, and is not retried"
+        progress = "was not run" if step.record.undo_no is None else "may have had its effect, and is not retried"
         message = f"{undo} {progress}, because step {waits_for.no} ({waits_for.tool.name}) stays in effect"
     elif waits_for is not None:
         status = ResidualStatus.WAITING
@@ -57,7 +57,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
     elif error and not step.irreversible:
         status = ResidualStatus.FAILED
         message = f"{undo} failed: {error}"
-    elif step.forward.outcome is CallOutcome.UNKNOWN:
+    elif step.outcome is CallOutcome.UNKNOWN:
         status = ResidualStatus.IN_DOUBT
         message = f"{name} may have had its effect"
     else:
@@ -69,7 +69,7 @@ def _not_undone(step: SagaStep, waits_for: SagaStep | None) -> Residual:
 def _unclear(step: SagaStep) -> Residual:
     """The residual of a step whose undo has answered in words that nothing has judged."""
     name = step.tool.name
-    message = f"{name} may still be in effect: its undo returned {as_one_line(step.undo.unclear_answer)!r}"
+    message = f"{name} may still be in effect: its undo returned {as_one_line(step.record.unclear_answer)!r}"
     return Residual(
         step_no=step.no,
         key=step.call.step_key,
@@ -81,10 +81,10 @@ def _unclear(step: SagaStep) -> Residual:
 
 def _in_conflict(step: SagaStep) -> Residual:
     """The residual of a step whose undo has stopped, because it would overwrite another party's change."""
-    if step.undo.is_conflict_accepted:
+    if step.record.is_conflict_accepted:
         status = ResidualStatus.IN_EFFECT
         what = "gave way to a later change"
-    elif step.forward.outcome is CallOutcome.UNKNOWN:
+    elif step.outcome is CallOutcome.UNKNOWN:
         status = ResidualStatus.IN_DOUBT
         what = "is in doubt"
     else:
@@ -94,17 +94,17 @@ def _in_conflict(step: SagaStep) -> Residual:
         step_no=step.no,
         key=step.call.step_key,
         tool=step.tool.name,
-        message=f"{step.tool.name} {what}: {as_one_line(step.undo.error)}",
+        message=f"{step.tool.name} {what}: {as_one_line(step.record.message)}",
         status=status,
-        conflict=step.undo.conflict,
+        conflict=step.record.conflict,
     )
 
 
 def _watching(step: SagaStep) -> Residual:
     """The residual of a step that has no known effect, but whose request may still arrive."""
-    ends = step.undo.watched_since + step.window if step.undo.watched_since else None
+    ends = step.record.watched_since + step.window if step.record.watched_since else None
     until = f" until {as_time(ends)}" if ends else ""
-    has_finished_a_recheck = step.undo.recheck is not None and (step.undo.recheck.no > 1 or not step.is_being_rechecked)
+    has_finished_a_recheck = step.record.check is not None and (step.record.check.no > 1 or not step.is_being_rechecked)
     return Residual(
         step_no=step.no,
         key=step.call.step_key,

@@ -87,7 +87,7 @@ class StepRunner:
 
         for task in siblings.values():
             await task
-        all_done = all(sibling.forward.outcome is CallOutcome.DONE for sibling in siblings)
+        all_done = all(sibling.outcome is CallOutcome.DONE for sibling in siblings)
         return all_done and self._ledger.failure is None and not step.scheduling.stopped_by_rollback
 
     async def _lock(self, step: SagaStep) -> bool:
@@ -104,7 +104,7 @@ class StepRunner:
                 )
                 if step.once_per.action:
                     await claim_or_repeat(step, self._ledger.steps, self._ledger.options.recovery_time)
-                if step.tool.probes_by_values and step.forward.outcome is None and too_large(step) is None:
+                if step.tool.probes_by_values and step.outcome is None and too_large(step) is None:
                     await take_baseline(self._ledger, step)
             except ToolRefused as refusal:
                 step.refuse(str(refusal))
@@ -115,7 +115,7 @@ class StepRunner:
                 is_stopped = step.scheduling.is_stopped or self._ledger.is_cancelled_before_pivot
                 if is_stopped or self._ledger.failure is not None:
                     step.cancel_before_call()
-        return step.forward.outcome is None
+        return step.outcome is None
 
     async def _take_turn_at_locks(self, step: SagaStep) -> None:
         """Wait for the steps of this saga that have a lock in common with ``step``. A lock keeps only other sagas out.
@@ -128,7 +128,7 @@ class StepRunner:
         locks = set(step.call.locks)
 
         def is_free() -> bool:
-            unfinished = [other for other in ahead if other.forward.outcome is None]
+            unfinished = [other for other in ahead if other.outcome is None]
             return all(locks.isdisjoint(other.call.locks) for other in (*unfinished, *self._at_locks))
 
         # Another step may take its turn between the wake-up and this task.
@@ -154,14 +154,14 @@ class StepRunner:
 
         try:
             # If an attempt is unanswered, this call was sent before a reset, and the read could see its write.
-            if step.tool.is_restorable and not step.forward.has_unanswered_attempt:
+            if step.tool.is_restorable and not step.record.stray_attempt:
                 await _take_snapshot(step, self._ledger.options.recovery_time)
             await self._in_flight.acquire(step)
         except ToolRefused as refusal:
             step.refuse(str(refusal))
         except asyncio.CancelledError:
             step.cancel_before_call()
-        return step.forward.outcome is None
+        return step.outcome is None
 
     async def _call(self, step: SagaStep) -> None:
         """Make the call. If a cancel or a bug interrupts it, the request may have been sent: its outcome is unknown."""
@@ -184,7 +184,7 @@ class StepRunner:
                 # If the workflow was reset to a task during the call, the new run's activity has refused it.
                 await recall_call(self._ledger, step, "end")
         # Only ``AtLeastPartlyDone`` produces this kind of failure.
-        if step.forward.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
+        if step.record.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
             await self._undo_known_part(step, step.forward.failure)
 
         if step.polling is not None:
@@ -192,9 +192,9 @@ class StepRunner:
             self._in_flight.release(step)
             await await_outcome(step)
 
-        has_succeeded = step.forward.outcome is CallOutcome.DONE or step.call.for_undo
-        if has_succeeded and step.forward.result is not None:
-            is_visible = await confirm_effect(step, step.forward.result)
+        has_succeeded = step.outcome is CallOutcome.DONE or step.call.for_undo
+        if has_succeeded and step.record.result is not None:
+            is_visible = await confirm_effect(step, step.record.result)
             self._ledger.locks.release_probe_lock(step, is_visible=is_visible)
 
         # The rollback that has stopped a step also undoes it.
@@ -210,11 +210,12 @@ class StepRunner:
         # An undo by key finds all parts at once, so it needs no separate run for the known part.
         needs_result = step.tool.undo is not None and not step.tool.undoes_by_key
         try:
-            if needs_result and step.forward.result is not None and not step.scheduling.stopped_by_rollback:
+            if needs_result and step.record.result is not None and not step.scheduling.stopped_by_rollback:
                 await undo_step(self._ledger, step)
-                step.undo.has_removed_part = step.was_undone and workflow.patched("a removed part is reported")
+                is_removed = step.was_undone and workflow.patched("a removed part is reported")
+                step.undo.record_removed_part(is_removed=is_removed)
         finally:
-            may_remain = needs_result and step.forward.result is not None and not step.was_undone
+            may_remain = needs_result and step.record.result is not None and not step.was_undone
             if may_remain and workflow.patched("a part that may remain is an answer"):
                 # A probe by values looks for the whole effect, so it must not rule out this part.
                 step.forward.record_answer(failure.message)
@@ -231,7 +232,7 @@ class StepRunner:
             return
 
         # The saga can continue only without this call's effect, so a call that may have had one is undone now.
-        if step.forward.outcome is CallOutcome.UNKNOWN and step.tool.undo is not None:
+        if step.outcome is CallOutcome.UNKNOWN and step.tool.undo is not None:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)
             if not step.scheduling.stopped_by_rollback:
@@ -240,7 +241,7 @@ class StepRunner:
         # A step still awaits a recheck if its late request could take longer than a caller should wait. If a rollback
         # stopped the step meanwhile, the rollback runs the rechecks.
         is_left_unchecked = step.awaits_recheck and not step.scheduling.stopped_by_rollback
-        is_not_undone = step.forward.outcome is CallOutcome.UNKNOWN and step.may_be_in_effect
+        is_not_undone = step.outcome is CallOutcome.UNKNOWN and step.may_be_in_effect
         if is_left_unchecked or is_not_undone:
             self._ledger.fail(failure)
 
@@ -268,7 +269,7 @@ async def await_outcome(step: SagaStep) -> None:
     polls = step.tool.probe is not None or step.tool.effect is EffectKind.READ
     # If the "pending" response was lost and only the probe reported it, the step is marked as unknown.
     step.forward.reopen()
-    while step.forward.outcome is None and step.polling is not None:
+    while step.outcome is None and step.polling is not None:
         wait = step.polling
         # A cancel only ends the pause. The step's own flags say whether it was stopped.
         with suppress(asyncio.CancelledError):
@@ -280,11 +281,11 @@ async def await_outcome(step: SagaStep) -> None:
 
         if wait.received is not None:
             _record_completion(step, wait.received)
-        elif step.forward.outcome is None:
+        elif step.outcome is None:
             _give_up_if_over(step, wait)
 
     step.stop_polling()
-    if step.tool.effect is EffectKind.READ and step.forward.result is None:
+    if step.tool.effect is EffectKind.READ and step.record.result is None:
         # A read that was cancelled or is overdue has had no effect, so its outcome is not unknown.
         step.forward.revise_outcome(CallOutcome.REFUSED)
 
@@ -315,9 +316,9 @@ async def _poll(step: SagaStep) -> None:
     probed = await call_probe(step)
     if probed.failure:
         step.record_pending_failure(probed.failure)
-    elif step.forward.result is not None:
+    elif step.record.result is not None:
         # ``call_probe`` has stored the result that the probe found.
-        step.forward.succeed(step.forward.result)
+        step.forward.succeed(step.record.result)
     elif probed.answer is ProbeAnswer.LANDED:
         # The caller can't continue without a result, so the call has to be undone.
         step.fail(CallOutcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)

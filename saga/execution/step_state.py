@@ -1,7 +1,9 @@
-"""The state of a ``SagaStep``, with one class for each phase of its life cycle.
+"""The state of a ``SagaStep``: its stored record, and one class for each phase of its life cycle.
 
-A step is scheduled, may claim its ``once_per`` action, makes its forward call, and may then be undone. Other modules
-read these fields, and change them only through methods. Rules that span several phases are in ``step.py``.
+A step is scheduled, may claim its ``once_per`` action, makes its forward call, and may then be undone. What another
+workflow needs to continue the step is in its ``record``, and nowhere else. A phase holds only what ends with this
+workflow: tasks, timers, and what its caller is told. Other modules read both, and change them only through the phases'
+methods. Rules that span several phases are in ``step.py``.
 """
 
 import asyncio
@@ -9,14 +11,27 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from typing import Self
 
 from temporalio import workflow
 
 from countermand.saga.execution.timers import UndoRetrySchedule
-from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoEvidence, UndoOutput, UndoRecheck
+from countermand.saga.ledger.steps import RecordedStep
+from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoOutput, UndoRecheck
 from countermand.saga.model.conflicts import NOT_UNDOABLE, Conflict
 from countermand.saga.model.reports import CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, JsonObject, ObjectSnapshot, ProbeAnswer
+
+
+class RecordHolder:
+    """Holds a step's ``record``, which is immutable, so each change replaces it."""
+
+    def __init__(self, record: RecordedStep) -> None:
+        self.record = record
+
+    def change(self, **fields: object) -> None:
+        """Give these fields of the record other values."""
+        self.record = self.record.changed(**fields)
 
 
 @dataclass
@@ -172,22 +187,23 @@ class ClientProcessState:
         self.orphaned = False
 
 
+_OF_CALL = (
+    *("outcome", "result", "left_out", "answer", "ended", "snapshot"),
+    *("stray_attempt", "lost_attempt", "partly_done", "is_late", "is_pause"),
+)
+"""The fields of a record that say what its call has done."""
+
+
 @dataclass
 class ForwardCallState:
-    """What the attempts at a call, and its probes, have found.
+    """Records what the attempts at a call, and its probes, have found.
 
     Attributes:
+        is_open: The call runs, or is pending at its provider. Its record says ``UNKNOWN`` meanwhile.
         activity: The latest activity of the call; None if none was scheduled.
-        outcome: None while the call runs or is pending at its provider.
-        answer: What the tool has answered, in words, if nothing has confirmed that as a success.
-        succeeded_at: When the saga learned that the call has succeeded, if that is known.
-        snapshot: What the saga read of the object that the call changes.
+        failure: What its caller is told.
         completed_by: Who reported the outcome, for the audit log.
-        has_unanswered_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
-        has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
         had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
-        partly_done: The tool or its probe reported that the call had only a part of its effect.
-        is_late: The call succeeded after its saga had given it up, so nothing has built on it.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         has_paused: That is because its run has paused, as at a question of its tool.
         probe_unavailable: The latest probe failed, but a later one may succeed.
@@ -195,35 +211,35 @@ class ForwardCallState:
         releases_caller: The recovery outlasted its caller's deadline, and pauses in the background.
     """
 
+    _step: RecordHolder = field(repr=False)
+    is_open: bool = False
     activity: asyncio.Task[StepOutput] | None = field(default=None, repr=False)
-    outcome: CallOutcome | None = None
-    result: JsonObject | None = None
-    answer: str = ""
-    succeeded_at: datetime | None = None
     failure: RollbackCause | None = None
-    snapshot: ObjectSnapshot | None = None
     completed_by: str = "executor"
-    has_unanswered_attempt: bool = False
-    has_lost_attempt: bool = False
     had_request_in_transit: bool = False
-    partly_done: bool = False
-    is_late: bool = False
     not_called: bool = False
     has_paused: bool = False
     probe_unavailable: bool = False
     recovery: PendingStep | None = None
     releases_caller: bool = False
 
-    @property
-    def was_built_on(self) -> bool:
-        """Whether the call's caller has got its result."""
-        return self.outcome is CallOutcome.DONE and not self.is_late
+    @classmethod
+    def ended(cls, step: RecordHolder) -> Self:
+        """The state of a call that another workflow or run has made."""
+        return cls(step, has_paused=step.record.is_pause)
+
+    @classmethod
+    def taken_over(cls, step: RecordHolder, earlier: RecordedStep) -> Self:
+        """Give a step what a run before a reset has recorded of its call, and return the state of that call."""
+        step.change(**{name: getattr(earlier, name) for name in _OF_CALL})
+        return cls.ended(step)
 
     # Attempts.
 
     def record_snapshot(self, snapshot: ObjectSnapshot | None) -> None:
         """Keep the newest snapshot. A response without one leaves the earlier one in place."""
-        self.snapshot = snapshot or self.snapshot
+        if snapshot is not None:
+            self._step.change(snapshot=snapshot)
 
     def start_activity(self, activity: asyncio.Task[StepOutput]) -> None:
         """Record the activity of the current attempt."""
@@ -231,43 +247,41 @@ class ForwardCallState:
 
     def record_unanswered_attempt(self) -> None:
         """Record that a request may still reach the provider."""
-        self.has_unanswered_attempt = True
+        self._step.change(stray_attempt=True)
 
     def record_answer(self, answer: str) -> None:
         """Keep the newest answer. An attempt without one leaves the earlier one in place."""
-        self.answer = answer or self.answer
+        if answer:
+            self._step.change(answer=answer)
 
     def record_request_in_transit(self, *, is_lost: bool) -> None:
         """Record that an unanswered attempt was not rejected, and whether its worker went silent."""
         self.had_request_in_transit = True
-        self.has_lost_attempt |= is_lost
+        if is_lost:
+            self._step.change(lost_attempt=True)
 
     def record_partial_effect(self) -> None:
         """Record that a probe has found only a part of the effect, whose rest may still land."""
-        self.partly_done = True
         # The probe sees what the call has done, so it can also tell when that is gone.
-        self.answer = ""
+        self._step.change(partly_done=True, answer="")
 
     def rule_out_late_request(self) -> None:
         """Record that no unanswered request can arrive any more."""
-        self.has_unanswered_attempt = False
-        self.has_lost_attempt = False
-        self.partly_done = False
+        self._step.change(stray_attempt=False, lost_attempt=False, partly_done=False)
 
     def record_response(self, output: StepOutput, failure: RollbackCause | None) -> None:
         """Record an attempt's response. ``failure`` describes ``output.failure``, if there is one."""
-        self.result = output.result
+        self._step.change(result=output.result)
         self.record_snapshot(output.snapshot)
         if output.pending is not None:
             return
         if output.failure is None:
-            self.outcome = CallOutcome.DONE
-            self.succeeded_at = workflow.now()
+            self._end(CallOutcome.DONE, ended=workflow.now())
             return
         # The refusal of a retry says nothing about an earlier attempt that got no response.
-        self.outcome = CallOutcome.UNKNOWN if self.has_unanswered_attempt else output.failure.outcome
+        outcome = CallOutcome.UNKNOWN if self._step.record.stray_attempt else output.failure.outcome
+        self._end(outcome, partly_done=output.failure.partly_done)
         self.failure = failure
-        self.partly_done = output.failure.partly_done
 
     # Probes.
 
@@ -278,7 +292,7 @@ class ForwardCallState:
     def record_probe(self, output: ProbeOutput) -> None:
         """Keep the result that a probe found. The caller decides what that means for the outcome."""
         if output.answer is ProbeAnswer.LANDED:
-            self.result = output.result
+            self._step.change(result=output.result)
             self.record_snapshot(output.snapshot)
 
     def record_probe_failure(self, *, is_transient: bool) -> None:
@@ -312,19 +326,16 @@ class ForwardCallState:
 
     def succeed(self, result: JsonObject | None) -> None:
         """Record that the call took effect, and that its caller can continue with this result."""
-        self.outcome = CallOutcome.DONE
-        self.result = result
-        self.succeeded_at = workflow.now()
+        self._end(CallOutcome.DONE, result=result, ended=workflow.now())
         self.failure = None
 
     def succeed_late(self) -> None:
         """Record that a call took effect after all. The failure that the caller saw stays."""
-        self.outcome = CallOutcome.DONE
-        self.is_late = True
+        self._end(CallOutcome.DONE, is_late=True)
 
     def fail(self, outcome: CallOutcome, failure: RollbackCause, *, not_called: bool) -> None:
         """Record that the call returned no result."""
-        self.outcome = outcome
+        self._end(outcome)
         self.failure = failure
         if not_called:
             self.not_called = True
@@ -333,12 +344,17 @@ class ForwardCallState:
 
     def revise_outcome(self, outcome: CallOutcome) -> None:
         """Correct the outcome by later evidence. The failure that the caller saw stays."""
-        self.outcome = outcome
+        self._end(outcome)
 
     def reopen(self) -> None:
         """Clear the outcome, because the call turned out to be pending at its provider."""
-        self.outcome = None
+        self._step.change(outcome=CallOutcome.UNKNOWN, is_pause=False)
+        self.is_open = True
         self.failure = None
+
+    def _end(self, outcome: CallOutcome, **fields: object) -> None:
+        self._step.change(outcome=outcome, is_pause=self.has_paused and outcome is CallOutcome.REFUSED, **fields)
+        self.is_open = False
 
     def attribute_to(self, actor: str) -> None:
         """Record that a webhook or an operator reported the outcome."""
@@ -346,81 +362,60 @@ class ForwardCallState:
 
     def discard_result(self) -> None:
         """Forget a result that the provider has taken back."""
-        self.result = None
+        self._step.change(result=None)
 
     def discard_partial_result(self) -> None:
         """Track only the unconfirmed rest of a call whose confirmed part was undone."""
-        self.result = None
+        self.discard_result()
         self.record_unanswered_attempt()
+
+
+_OF_UNDO = (
+    *("compensation", "undo_no", "message", "evidence", "unclear_answer", "check", "watched_since", "conflict"),
+    *("has_removed_part", "is_settled", "is_conflict_accepted", "is_given_up", "vouched_by"),
+)
+"""The fields of a record that say what its undo has done. Its key and its late request concern the next undo too."""
 
 
 @dataclass
 class UndoState:
-    """The progress of a step's undo, and an operator's decisions about it.
+    """Records the progress of a step's undo, and an operator's decisions about it.
 
     Attributes:
-        no: The undo's position among the saga's undos, from 1.
         has_failed: The latest attempt has failed, and no other has started.
         retries: The schedule of the undo's retries in the background, while they last.
-        evidence: What the latest undo showed. With ``doubtful``, the effect may only be invisible so far.
-        unclear_answer: What it returned, if its status is ``UNCLEAR``.
-        recheck: The latest recheck that started since the undo.
-        watched_since: When the watch for a late or invisible effect started.
-        lands_until: Until when the request of an unanswered attempt may arrive, if the undo needs its locks for that.
-        reverted_at: When the provider reverted an earlier undo.
-        keeps_effect: The saga keeps the step as it is, so it is neither undone nor a residual.
-        conflict: Another party's change, which the latest undo left alone.
-        is_conflict_accepted: An operator decided that the other party's change stays.
-        is_given_up: An operator decided that the effect stays, although it should not.
         is_allowed: The tool's ``undoable`` has said yes, and no undo of the saga has had to wait since.
         is_forced: An operator has overruled its no.
-        vouched_by: The operator who confirmed that the effect is gone.
-        has_removed_part: An earlier undo has removed the known part of a failed call. ``status`` is that of the rest.
     """
 
-    status: CompensationStatus = CompensationStatus.NONE
-    no: int | None = None
-    error: str = ""
+    _step: RecordHolder = field(repr=False)
     has_failed: bool = False
     retries: UndoRetrySchedule | None = None
-    evidence: UndoEvidence = "returned"
-    unclear_answer: str = ""
-    recheck: UndoRecheck | None = None
-    watched_since: datetime | None = None
-    lands_until: datetime | None = None
-    reverted_at: datetime | None = None
-    keeps_effect: bool = False
-    conflict: Conflict | None = None
-    is_conflict_accepted: bool = False
-    is_given_up: bool = False
     is_allowed: bool = False
     is_forced: bool = False
-    vouched_by: str = ""
-    has_removed_part: bool = False
+
+    @classmethod
+    def begun_anew(cls, step: RecordHolder) -> Self:
+        """Clear what a step's undo has done so far, and return the state of an undo that has not begun."""
+        step.change(**{name: RecordedStep.model_fields[name].default for name in _OF_UNDO})
+        return cls(step)
 
     @property
     def holds_saga(self) -> bool:
         """Whether the tool's ``undoable`` has objected, and no operator has decided how to continue."""
-        is_undecided = self.status is CompensationStatus.FAILED and not self.is_conflict_accepted
-        return is_undecided and self.conflict == NOT_UNDOABLE
-
-    @property
-    def is_left(self) -> bool:
-        """Whether an operator has decided to leave the effect in place."""
-        return self.is_given_up or self.is_conflict_accepted
+        record = self._step.record
+        is_undecided = record.compensation is CompensationStatus.FAILED and not record.is_conflict_accepted
+        return is_undecided and record.conflict == NOT_UNDOABLE
 
     # Whether the undo runs.
 
     def schedule(self) -> None:
         """Make the undo due. For an irreversible step, this makes its probe due."""
-        self.status = CompensationStatus.PENDING
+        self._step.change(compensation=CompensationStatus.PENDING)
 
     def reset(self) -> None:
         """Record that no undo is due or done."""
-        self.status = CompensationStatus.NONE
-        self.evidence = "returned"
-        self.unclear_answer = ""
-        self.conflict = None
+        self._step.change(compensation=CompensationStatus.NONE, evidence="returned", unclear_answer="", conflict=None)
 
     def allow(self) -> None:
         """Record that the tool's ``undoable`` has said yes."""
@@ -432,11 +427,11 @@ class UndoState:
 
     def keep_effect(self) -> None:
         """Exempt the step from the rollback."""
-        self.keeps_effect = True
+        self._step.change(is_settled=True)
 
     def assign_number(self, no: int) -> None:
         """Record the undo's position in the rollback."""
-        self.no = no
+        self._step.change(undo_no=no)
 
     # Attempts.
 
@@ -452,58 +447,61 @@ class UndoState:
     def start_attempt(self) -> None:
         """Forget what the previous attempt found."""
         self.has_failed = False
-        self.evidence = "returned"
-        self.conflict = None
+        self._step.change(evidence="returned", conflict=None)
 
     def record_unanswered_attempt(self, lands_until: datetime) -> None:
         """Record that a request may still reach the provider, even after a retry has succeeded."""
-        self.lands_until = max(lands_until, self.lands_until or lands_until)
+        self._step.change(undo_lands_until=max(lands_until, self._step.record.undo_lands_until or lands_until))
 
     def finish(self, undone: UndoOutput) -> None:
         """Record that the undo has ended without an error."""
-        self.status = undone.status_after(self.recheck)
         self.has_failed = False
-        self.evidence = undone.evidence
-        self.unclear_answer = undone.unclear_answer
+        status = undone.status_after(self._step.record.check)
+        self._step.change(compensation=status, evidence=undone.evidence, unclear_answer=undone.unclear_answer)
+
+    def record_removed_part(self, *, is_removed: bool) -> None:
+        """Record whether the undo so far has removed the known part of a failed call."""
+        self._step.change(has_removed_part=is_removed)
 
     def fail(self, error: str, *, may_retry: bool = False, conflict: Conflict | None = None) -> None:
         """Record a failed attempt. Without ``may_retry``, the step needs an operator."""
-        self.status = CompensationStatus.PENDING if may_retry else CompensationStatus.FAILED
-        self.error = error
         self.has_failed = True
-        self.conflict = conflict or self.conflict
+        status = CompensationStatus.PENDING if may_retry else CompensationStatus.FAILED
+        self._step.change(compensation=status, message=error, conflict=conflict or self._step.record.conflict)
 
     def revert(self, error: str) -> None:
         """Record that the provider failed an undo after accepting it. A retry then gets a new key."""
         self.fail(error)
-        self.reverted_at = workflow.now()
+        self._step.change(failed_undo=workflow.now())
 
     def give_up(self) -> None:
         """End all retries, probes and rechecks, and leave the step to an operator."""
-        self.status = CompensationStatus.FAILED
+        self._step.change(compensation=CompensationStatus.FAILED)
 
     # Late effects.
 
     def watch_from(self, start: datetime | None) -> None:
         """Start the watch for a late effect at this time. None means that no later probe could find one."""
-        self.watched_since = start
+        self._step.change(watched_since=start)
 
     def start_recheck(self, *, is_last: bool) -> None:
         """Make the undo due again, to look for an effect that arrived since.
 
         The undo gets a new key only if no earlier undo may have had an effect; see ``SagaStep.undo_key``.
         """
-        no = self.recheck.no + 1 if self.recheck else 1
-        was_undone = self.status in {CompensationStatus.DONE, CompensationStatus.UNCLEAR}
+        record = self._step.record
+        no = record.check.no + 1 if record.check else 1
+        was_undone = record.compensation in {CompensationStatus.DONE, CompensationStatus.UNCLEAR}
         if was_undone:
-            key_suffix = self.recheck.key_suffix if self.recheck else ""
+            key_suffix = record.check.key_suffix if record.check else ""
         else:
             # The last key has no number. A recovery that missed some rechecks counts from too low a number, and its
             # last recheck must not get a key that was used before.
             key_suffix = ":again" if is_last else f":again:{no}"
-        self.recheck = UndoRecheck(
-            no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix, unclear_answer=self.unclear_answer
+        check = UndoRecheck(
+            no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix, unclear_answer=record.unclear_answer
         )
+        self._step.change(check=check)
         self.schedule()
 
     # Operators' decisions.
@@ -514,19 +512,18 @@ class UndoState:
 
     def withdraw_objection(self) -> None:
         """Make the undo due again after ``undoable`` has said no."""
-        self.conflict = None
-        self.error = ""
+        self._step.change(conflict=None, message="")
         self.schedule()
 
     def accept_conflict(self) -> None:
         """Let the other party's change stay."""
-        self.is_conflict_accepted = True
+        self._step.change(is_conflict_accepted=True)
 
     def leave(self) -> None:
         """Let the effect stay, although the saga should not have it."""
-        self.is_given_up = True
+        self._step.change(is_given_up=True)
 
     def resolve_manually(self, operator: str, *, is_verified: bool) -> None:
         """Record that an operator removed the effect, and whether a probe confirms that."""
         self.finish(UndoOutput(effective=True, evidence="verified" if is_verified else "returned"))
-        self.vouched_by = operator
+        self._step.change(vouched_by=operator)

@@ -1,6 +1,6 @@
 """One step's undo: the same in a saga's own workflow and in ``SettleSaga``. ``undo_order.py`` says when it may run.
 
-An undo changes its step's ``undo.status``::
+An undo changes its step's ``compensation``::
 
     NONE --> PENDING --> DONE      the undo has removed the effect
                      --> NOOP      the undo has found nothing to remove
@@ -75,7 +75,7 @@ async def undo_step(
         _finish_attempt(ledger, step, f"operator:{completion.by}")
         return
 
-    overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
+    overwrite = step.record.conflict.fingerprint if overwrites and step.record.conflict else None
     is_reported = in_background or actor != "executor"
     if step.undo.holds_saga or step.undo_key != key:
         # While this undo waited, another has looked ahead, or its provider has reported it as failed.
@@ -89,8 +89,8 @@ async def undo_step(
         if not await _look_ahead(ledger, step, is_single_attempt=attempt is not None):
             step.undo.stop_retries()
             return
-        if step.undo.no is None:
-            step.undo.assign_number(1 + max(other.undo.no or 0 for other in ledger.steps))
+        if step.record.undo_no is None:
+            step.undo.assign_number(1 + max(other.record.undo_no or 0 for other in ledger.steps))
         _share_liveness(ledger, step)
         await _find_result(step)
         undone = await call_undo(
@@ -122,7 +122,7 @@ async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: 
     Raises:
         ActivityError: A question got no answer. That counts as a failed attempt at this undo, and is retried with it.
     """
-    if step.polling is not None or step.undo.recheck is not None:
+    if step.polling is not None or step.record.check is not None:
         return True
     ahead = [step] if is_unordered(step) else ledger.steps[::-1]
     for other in ahead:
@@ -181,7 +181,7 @@ async def await_undo(ledger: SagaLedger, step: SagaStep) -> None:
         return ledger.failure is not None or workflow.cancellation_reason() is not None
 
     with suppress(asyncio.CancelledError):
-        while step.polling is not None and step.undo.status is CompensationStatus.PENDING and not stopping():
+        while step.polling is not None and step.record.compensation is CompensationStatus.PENDING and not stopping():
             await step.polling.until_due(interrupted=stopping)
             await undo_step(ledger, step)
 
@@ -191,8 +191,8 @@ async def _find_result(step: SagaStep) -> None:
 
     This has to precede the undo, because the probe can't find the result once the call is undone.
     """
-    was_left_pending = step.call.reference is not None and step.forward.outcome is CallOutcome.UNKNOWN
-    is_poll_or_recheck = step.polling is not None or step.undo.recheck is not None
+    was_left_pending = step.call.reference is not None and step.outcome is CallOutcome.UNKNOWN
+    is_poll_or_recheck = step.polling is not None or step.record.check is not None
     if not was_left_pending or is_poll_or_recheck:
         return
     if step.tool.probe is None or step.tool.undoes_without_result(step.call):
@@ -202,7 +202,7 @@ async def _find_result(step: SagaStep) -> None:
     await call_probe(step)
     # If the call is still pending, ``call_probe`` started polling. That must not be mistaken for a pending undo.
     step.stop_polling()
-    if step.forward.result is not None:
+    if step.record.result is not None:
         step.forward.succeed_late()
 
 
@@ -228,7 +228,7 @@ def _record_completion(step: SagaStep, completion: StepCompletion) -> None:
     if completion.failure:
         step.undo.revert(completion.failure)
     else:
-        step.undo.finish(UndoOutput(effective=True, evidence=step.undo.evidence))
+        step.undo.finish(UndoOutput(effective=True, evidence=step.record.evidence))
 
 
 def _record_busy(step: SagaStep, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
@@ -269,7 +269,7 @@ def _record_failure(step: SagaStep, error: ActivityError, *, may_retry: bool) ->
 def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
     """Act on the recorded outcome of an attempt at an undo: release its locks, begin its watch, and audit it."""
     if (wait := step.polling) is not None:
-        if step.undo.status is CompensationStatus.PENDING:
+        if step.record.compensation is CompensationStatus.PENDING:
             if not wait.overdue:
                 # The provider is still working on the undo, and another poll follows.
                 return
@@ -279,13 +279,13 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
 
     if step.leaves_no_effect or step.stays_unclear:
         ledger.locks.release([step])
-    if step.undo.status is not CompensationStatus.PENDING:
+    if step.record.compensation is not CompensationStatus.PENDING:
         step.undo.stop_retries()
-    if step.awaits_recheck and step.undo.recheck is None:
+    if step.awaits_recheck and step.record.check is None:
         # The watch is counted from the undo itself, and its rechecks do not prolong it.
         step.undo.watch_from(workflow.now())
 
-    if step.undo.no is None or _found_nothing_new(step):
+    if step.record.undo_no is None or _found_nothing_new(step):
         return
     count_undo(step)
     # Of the retries in the background, only the last gets an audit entry.
@@ -295,9 +295,9 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
 
 def _found_nothing_new(step: SagaStep) -> bool:
     """Whether a recheck changed nothing, and another follows. Such rechecks would only fill the audit log."""
-    if step.undo.recheck is None or not step.awaits_recheck:
+    if step.record.check is None or not step.awaits_recheck:
         return False
-    return step.undo.status is CompensationStatus.UNCLEAR or step.was_undone == step.undo.recheck.was_undone
+    return step.record.compensation is CompensationStatus.UNCLEAR or step.was_undone == step.record.check.was_undone
 
 
 async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) -> None:
@@ -308,7 +308,7 @@ async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) 
     """
     if not step.call.locks:
         return
-    pending = [other for other in ledger.steps if other.undo.status is CompensationStatus.PENDING]
+    pending = [other for other in ledger.steps if other.record.compensation is CompensationStatus.PENDING]
     await ledger.locks.acquire([step, *pending], within)
 
 
@@ -365,5 +365,5 @@ def _record_probe(ledger: SagaLedger, step: SagaStep, probed: ProbeOutput) -> No
         if not has_time_left or not can_tell_later:
             step.undo.give_up()
 
-    if step.forward.outcome is not CallOutcome.UNKNOWN:
+    if step.outcome is not CallOutcome.UNKNOWN:
         ledger.journal.record_outcome(step)

@@ -19,18 +19,21 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
     unfinished = [
         step
         for step in steps
-        if (step.undo.status in {CompensationStatus.PENDING, CompensationStatus.FAILED} or step.is_undo_unconfirmed)
-        and not step.undo.is_conflict_accepted
-        and not step.undo.keeps_effect
+        if (
+            step.record.compensation in {CompensationStatus.PENDING, CompensationStatus.FAILED}
+            or step.is_undo_unconfirmed
+        )
+        and not step.record.is_conflict_accepted
+        and not step.record.is_settled
     ]
     ordered = _in_strict_order(unfinished)
     blockers = [step for step in unfinished if step.undo.holds_saga] or ordered
     # An undo that has failed can block others, but itself waits only for an operator.
-    pending = [step for step in ordered if step.undo.status is CompensationStatus.PENDING]
+    pending = [step for step in ordered if step.record.compensation is CompensationStatus.PENDING]
     waiting = {step: blockers[-1] for step in pending if step is not blockers[-1]}
 
     for step in unfinished:
-        if step.undo.status is CompensationStatus.PENDING and step not in waiting:
+        if step.record.compensation is CompensationStatus.PENDING and step not in waiting:
             blocker = _late_update_of(step, steps) or _unsettled_purchase_of(step, steps)
             if blocker is not None:
                 waiting[step] = blocker
@@ -53,7 +56,7 @@ def is_unordered(step: SagaStep) -> bool:
     A tool can declare that. A recheck only repeats an undo that already ran in order, and a step in doubt may wait days
     for an operator.
     """
-    may_be_passed = step.undo.recheck is not None or step.in_doubt
+    may_be_passed = step.record.check is not None or step.in_doubt
     return step.tool.independent_undo or (may_be_passed and not step.is_undo_unconfirmed)
 
 
@@ -67,10 +70,10 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
     shows late from the work of step 1's undo.
     """
     # A recheck repeats an undo that already ran.
-    if step.undo.recheck is not None:
+    if step.record.check is not None:
         return None
     for other in steps:
-        if other.no <= step.no or other.undo.keeps_effect:
+        if other.no <= step.no or other.record.is_settled:
             continue
         may_change = other.awaits_recheck or other.is_being_rechecked
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
@@ -78,7 +81,7 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
         may_share_object = updates_same_object or step.no in other.call.holds_back
         shares_quantity = other.tool.probe_by == "quantity" and shares_a_lock
         # Only the amount shows whether that step has landed, so even an independent undo must leave it alone.
-        is_undecided = other.forward.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt
+        is_undecided = other.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt
         if (may_share_object and may_change) or (shares_quantity and (may_change or is_undecided)):
             return other
     return None
@@ -87,8 +90,8 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
     """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
     for purchase in filter(step.covers, steps):
-        is_being_undone = purchase.undo.status is not CompensationStatus.NONE and not purchase.leaves_no_effect
-        is_left = purchase.in_doubt or purchase.undo.is_conflict_accepted or purchase.stays_unclear
+        is_being_undone = purchase.record.compensation is not CompensationStatus.NONE and not purchase.leaves_no_effect
+        is_left = purchase.in_doubt or purchase.record.is_conflict_accepted or purchase.stays_unclear
         if is_being_undone and not is_left:
             return purchase
     return None
@@ -108,7 +111,7 @@ def rollback_state(steps: Sequence[SagaStep], *, revoked: bool) -> SagaState:
     """
 
     def is_expected(step: SagaStep) -> bool:
-        return step.undo.is_conflict_accepted or step.stays_unclear or (revoked and step.irreversible)
+        return step.record.is_conflict_accepted or step.stays_unclear or (revoked and step.irreversible)
 
     residuals = [step for step in steps if step.is_residual]
     if not residuals:

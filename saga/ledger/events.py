@@ -1,4 +1,7 @@
-"""The events of a saga's ledger. They state what has happened; only ``fold.py`` says what follows from that.
+"""The events of a saga's ledger. They state what has happened, and ``fold.py`` computes the saga for readers.
+
+A running workflow does not use the fold: it changes its steps itself (``saga/execution/step_state.py``). ``Sealed`` and
+``HandedOver`` carry those steps whole, and replace what the fold has computed so far.
 
 A ledger has numbered segments, and one workflow writes each. Segment 0 is the saga's own workflow::
 

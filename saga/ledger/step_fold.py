@@ -1,4 +1,4 @@
-"""What each event means for its step.
+"""What each event means for its step, since its workflow has last written that step whole.
 
 That is enough to recover a saga whose workflow runs no more code::
 

@@ -1,7 +1,6 @@
 """A step as a saga's ledger has it. This form is stored, so its field names are fixed.
 
-In a live ``SagaStep``, ``compensation`` is ``undo.status``, ``check`` is ``undo.recheck``, ``stray_attempt`` is
-``forward.has_unanswered_attempt``, and ``left_out`` is ``payload_ref``.
+A live ``SagaStep`` holds one as its ``record``, and ``step_fold.py`` computes one from a history.
 """
 
 from collections.abc import Iterable
@@ -16,7 +15,7 @@ from countermand.saga.model.activity_inputs import UndoEvidence, UndoRecheck
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.earlier_releases import tool_of
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import CompensationStatus, PendingStep, StepReport
+from countermand.saga.model.reports import NOTHING_LEFT, CompensationStatus, PendingStep, StepReport, may_be_in_effect
 from countermand.saga.model.types import (
     CallOutcome,
     FrozenModel,
@@ -37,9 +36,21 @@ class StepName(NamedTuple):
 
 
 class RecordedStep(FrozenModel):
-    """One step as recorded in history. The outcome of a call that was in flight is ``unknown``.
+    """All that a workflow needs to continue a step. The outcome of a call that is in flight is ``unknown``.
 
-    If ``left_out`` is set, the step was carried without its arguments and result; the saga's histories have them.
+    Attributes:
+        stray_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
+        partly_done: The tool or its probe has reported that the call had only a part of its effect.
+        compensation: The status of its undo. With ``has_removed_part``, that of the undo of the rest.
+        evidence: What the latest undo has shown. With ``doubtful``, the effect may only be invisible so far.
+        conflict: Another party's change, which the latest undo has left alone.
+        is_conflict_accepted: An operator has decided that this change stays.
+        is_given_up: An operator has decided that the effect stays, although it should not.
+        vouched_by: The operator who has confirmed that the effect is gone.
+        undo_no: The undo's position among the saga's undos, from 1.
+        ended: When the call has ended. A live step sets it only for a success.
+        message: Why its undo has failed. In a history, else why its call has.
+        left_out: Set if the step was carried without its arguments and result; the saga's histories have them.
     """
 
     tool: str
@@ -116,9 +127,14 @@ class RecordedStep(FrozenModel):
         return StepName(self.no, self.tool)
 
     @property
+    def is_left_by_operator(self) -> bool:
+        """Whether an operator has decided to leave the step's effect in place."""
+        return self.is_given_up or self.is_conflict_accepted
+
+    @property
     def is_left(self) -> bool:
         """Whether the step's effect is left in place: by an operator's decision, or after an unclear undo."""
-        return self.is_given_up or self.is_conflict_accepted or self.compensation is CompensationStatus.UNCLEAR
+        return self.is_left_by_operator or self.compensation is CompensationStatus.UNCLEAR
 
     @property
     def is_unresolved(self) -> bool:
@@ -127,11 +143,8 @@ class RecordedStep(FrozenModel):
 
     @property
     def in_effect(self) -> bool:
-        """Whether the call was neither refused nor undone. This can also be true of a read."""
-        return self.outcome is not CallOutcome.REFUSED and self.compensation not in {
-            CompensationStatus.DONE,
-            CompensationStatus.NOOP,
-        }
+        """Whether the call ``may_be_in_effect``. A record does not know its tool, so this can be true of a read."""
+        return may_be_in_effect(self.outcome, self.compensation)
 
     @property
     def showed_no_change(self) -> bool:
@@ -141,7 +154,7 @@ class RecordedStep(FrozenModel):
     @property
     def verified(self) -> bool:
         """Whether the step is undone, and its probe no longer finds the effect."""
-        return self.evidence == "verified" and self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+        return self.evidence == "verified" and self.compensation in NOTHING_LEFT
 
     def changed(self, **fields: object) -> Self:
         """Return a copy with other values for these fields."""

@@ -33,6 +33,27 @@ class CompensationStatus(StrEnum):
     FAILED = "failed"
 
 
+NOTHING_LEFT = frozenset({CompensationStatus.DONE, CompensationStatus.NOOP})
+"""The ends of an undo after which no effect is known to remain."""
+
+
+def may_be_in_effect(outcome: CallOutcome | None, compensation: CompensationStatus) -> bool:
+    """Whether a call was neither refused nor undone. One that runs, or whose undo has not succeeded, may be in effect.
+
+    Records, reports and live steps all ask here. Three other questions only sound alike:
+
+    - ``SagaStep.leaves_no_effect`` also needs the end of the watch for a late request.
+    - ``is_untouched`` is false as soon as an undo is due.
+    - ``CallRecord.may_have_effect``, in a graph's table of calls, knows of no undo.
+    """
+    return outcome is not CallOutcome.REFUSED and compensation not in NOTHING_LEFT
+
+
+def is_untouched(outcome: CallOutcome | None, compensation: CompensationStatus) -> bool:
+    """Whether a call may be in effect, and no undo of it is due or has begun."""
+    return may_be_in_effect(outcome, compensation) and compensation is CompensationStatus.NONE
+
+
 class SagaState(StrEnum):
     """The state of a saga.
 
@@ -211,8 +232,7 @@ class StepReport(FrozenModel):
     @property
     def has_no_effect(self) -> bool:
         """Whether the call was refused, or its undo has ended. A residual may still watch for a late request."""
-        has_undo_ended = self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
-        return self.outcome is CallOutcome.REFUSED or has_undo_ended
+        return not may_be_in_effect(self.outcome, self.compensation)
 
     @property
     def was_undone(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Any, NoReturn, cast
 
 from pydantic import Field, RootModel, TypeAdapter
 
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     EffectKind,
@@ -21,7 +22,15 @@ _OF_MODELS = {"args", "result", "description", "money"}
 
 # The fields of a ``ToolSpec`` that a workflow needs. The others, such as its functions, have ``repr=False``.
 _DATA = [field for field in fields(ToolSpec) if field.repr and field.name not in _OF_MODELS]
-_ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
+_ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA if field.name != "undo_by"}
+
+_UNDO_FLAGS = {
+    "undoes_by_key": UndoBy.KEY,
+    "undoes_by_id": UndoBy.ID,
+    "undoes_by_reference": UndoBy.REFERENCE,
+    "rejects_late_calls": UndoBy.FENCED_KEY,
+}
+"""The names under which ``undo_by`` is stored. A fenced key has the first and the last."""
 
 _FUNCTIONS = ("undo", "undoable", "probe", "price", "owns", "compute_locks")
 
@@ -44,7 +53,7 @@ class ToolDescriptor(StoredModel):
     @property
     def is_readable(self) -> bool:
         """Whether this release knows all its options. Another one may have written it."""
-        return self.options.keys() <= _ADAPTERS.keys()
+        return self.options.keys() <= _ADAPTERS.keys() | _UNDO_FLAGS.keys()
 
     def as_tool(self) -> ToolSpec:
         """Build a ``ToolSpec`` with stub functions, for a workflow, which only schedules them by name."""
@@ -56,7 +65,10 @@ class ToolDescriptor(StoredModel):
         runs_elsewhere.__doc__ = self.undo
         options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
         for name, value in self.options.items():
-            options[name] = _ADAPTERS[name].validate_python(value)
+            if name not in _UNDO_FLAGS:
+                options[name] = _ADAPTERS[name].validate_python(value)
+        flagged = [undo_by for name, undo_by in _UNDO_FLAGS.items() if self.options.get(name)]
+        options["undo_by"] = flagged[-1] if flagged else UndoBy.VALUES
         # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
         return ToolSpec(description=self.purpose, args=AnyObject, result=AnyObject, dynamic=True, **options)
 
@@ -66,8 +78,14 @@ def describe(tool: ToolSpec) -> ToolDescriptor:
     options: JsonObject = {}
     for field in _DATA:
         value = getattr(tool, field.name)
-        if value not in (field.default, {}):
+        if field.name == "undo_by":
+            unfenced = UndoBy.KEY if tool.undoes_by_key else value
+            options |= {name: True for name, undo_by in _UNDO_FLAGS.items() if undo_by is unfenced}
+        elif value not in (field.default, {}):
             options[field.name] = _ADAPTERS[field.name].dump_python(value, mode="json")
+        # This is its place in what every release has stored.
+        if field.name == "idempotent" and tool.undo_by is UndoBy.FENCED_KEY:
+            options["rejects_late_calls"] = True
     functions = tuple(name for name in _FUNCTIONS if getattr(tool, name))
     return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool), purpose=purpose_of(tool))
 

@@ -15,6 +15,24 @@ ProbeBy = Literal["values", "locks", "quantity", "key", "reference"]
 MoneyMove = Literal["hold", "capture", "refund"]
 
 
+class UndoBy(StrEnum):
+    """How an undo finds the effect of its call: the option ``undo_by``.
+
+    Attributes:
+        VALUES: By values that a later, equal call may have too.
+        ID: By an id that no other effect will have.
+        KEY: By the call's idempotency key, so it needs no result. A tool without an undo has this if it is idempotent.
+        FENCED_KEY: The same, and the provider refuses a call that arrives after its undo.
+        REFERENCE: By an id, or for a pending call by its reference, without a result.
+    """
+
+    VALUES = "values"
+    ID = "id"
+    KEY = "key"
+    FENCED_KEY = "fenced_key"
+    REFERENCE = "reference"
+
+
 class Evidence(Enum):
     """What shows that a call has worked, once it has returned something in which no failure was recognized.
 

@@ -28,6 +28,7 @@ from countermand.saga.model.tool_options import (
     ListedEffect,
     MoneyMove,
     ProbeBy,
+    UndoBy,
 )
 from countermand.saga.model.types import (
     EffectKind,
@@ -94,10 +95,6 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         tracking: Set if the tool is restorable.
         is_restorable: Whether the saga records the object's value before the call, and the undo writes that back.
         is_versioned: Whether the provider rejects that write if the object has changed since the undo has read it.
-        undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
-        undoes_by_id: Whether the undo names the effect by an id that no other effect will have.
-        undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
-        rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
         lands_at_once: Whether no write can land once the tool's code has ended: ``lands_within=0``.
         declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
@@ -141,9 +138,7 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     is_restorable: bool = False
     is_versioned: bool = False
     probe_by: ProbeBy | None = None
-    undoes_by_key: bool = False
-    undoes_by_id: bool = False
-    undoes_by_reference: bool = False
+    undo_by: UndoBy = UndoBy.VALUES
     approval: Approval = "irreversible"
     locks: tuple[str, ...] = ()
     compute_locks: Callable[[StepContext, ArgsT], Awaitable[list[str]]] | None = field(default=None, repr=False)
@@ -153,7 +148,6 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     outbox: bool = False
     formerly: tuple[str, ...] = ()
     idempotent: bool = False
-    rejects_late_calls: bool = False
     resumes: bool = False
     lands_within: timedelta = LANDS_WITHIN
     lands_at_once: bool = False
@@ -255,9 +249,14 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
         """The values that identify a call's ``once_per`` action; empty if it has none."""
         return action_values(self.once_per, self.template_defaults | args, principal)
 
+    @property
+    def undoes_by_key(self) -> bool:
+        """Whether the undo finds a step's effect by its key, with or without a fence."""
+        return self.undo_by in {UndoBy.KEY, UndoBy.FENCED_KEY}
+
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""
-        return self.undoes_by_key or (self.undoes_by_reference and call.reference is not None)
+        return self.undoes_by_key or (self.undo_by is UndoBy.REFERENCE and call.reference is not None)
 
     @property
     def undo_names_effect(self) -> bool:
@@ -265,7 +264,7 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
 
         "Remove the lamp from the cart" could hit the lamp that the customer has added since.
         """
-        return self.undoes_by_key or self.undoes_by_id or self.undoes_by_reference
+        return self.undo_by is not UndoBy.VALUES
 
     @property
     def undo_needs_locks(self) -> bool:
@@ -278,7 +277,7 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
 
         The provider must reject a call that arrives after its undo, and the undo must be able to run without a result.
         """
-        return self.rejects_late_calls and self.undoes_by_key and self.effect is EffectKind.COMPENSABLE
+        return self.undo_by is UndoBy.FENCED_KEY and self.effect is EffectKind.COMPENSABLE
 
     def late_window(self, call: StepContext) -> timedelta:
         """How long after an attempt has ended without a response its effect may still land, or be hidden."""

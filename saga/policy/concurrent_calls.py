@@ -38,7 +38,7 @@ class OverlappingCall:
         """Whether the call is done, or is queued in the outbox."""
         if self.step is None:
             return False
-        return self.step.scheduling.queued or self.step.forward.outcome is CallOutcome.DONE
+        return self.step.scheduling.queued or self.step.outcome is CallOutcome.DONE
 
     @property
     def is_paused(self) -> bool:

@@ -30,6 +30,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.policy import Limit, Money, ReserveLimit
 from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     CallOutcome,
@@ -105,12 +106,11 @@ reserve_limit = ToolSpec(
     undo=release_limit,
     undo_name="release_limit",
     probe=_find_reservation,
-    undoes_by_key=True,
     # No refund waits for the database. The release itself still waits for its purchase: see ``waiting_undos``.
     independent_undo=True,
     # The database counts a key only once, and refuses a reservation that arrives after its release.
     idempotent=True,
-    rejects_late_calls=True,
+    undo_by=UndoBy.FENCED_KEY,
     # Reservations are written one at a time, so those of a burst wait for each other.
     declared_timeout=timedelta(minutes=1),
 )
@@ -167,13 +167,12 @@ class DailyLimitReservations:
 
     def _is_unused(self, reservation: SagaStep) -> bool:
         """Whether a reservation is held, although none of the calls that it covers has spent anything, or will."""
-        is_held = reservation.forward.outcome is CallOutcome.DONE and reservation.undo.status is CompensationStatus.NONE
+        is_held = reservation.outcome is CallOutcome.DONE and reservation.record.compensation is CompensationStatus.NONE
         if not is_held:
             return False
         # A duplicate step reuses an earlier call's result (``once_per``), so it buys nothing.
         return all(
-            step.forward.outcome is CallOutcome.REFUSED or step.once_per.is_duplicate
-            for step in self._covered[reservation]
+            step.outcome is CallOutcome.REFUSED or step.once_per.is_duplicate for step in self._covered[reservation]
         )
 
     async def take(self, reservation: SagaStep) -> None:

@@ -312,19 +312,17 @@ class PolicyGuard:
             await self.saga.finish(step)
         finally:
             # Also without a result: the text of a refusal comes from the provider, too.
-            self._remember(admitted.call, step.forward.result)
+            self._remember(admitted.call, step.record.result)
 
     async def _wait_for_payments(self, admitted: AdmittedCall) -> None:
         """Wait for the outcome of the earlier steps that pay for a call. A parallel payment may still be refused."""
         payments = self._payments(admitted.call)
-        if all(payment.forward.outcome is not None for payment in payments):
+        if all(payment.outcome is not None for payment in payments):
             return
         # A later payment may itself be waiting for this step, since effects start in order.
         earlier = [payment for payment in payments if payment.no < admitted.step.no]
         # A queued payment has no outcome before the commit, so waiting for that would never end.
-        await workflow.wait_condition(
-            lambda: all(payment.forward.outcome or payment.scheduling.queued for payment in earlier)
-        )
+        await workflow.wait_condition(lambda: all(payment.outcome or payment.scheduling.queued for payment in earlier))
 
     async def _wait_for_earlier_effects(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> None:
         """Hold an effect until each earlier step with an undo has started, or was refused.
@@ -340,7 +338,7 @@ class PolicyGuard:
 
         await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in not_started))
         # An irreversible step would make the saga final, although a part of it has failed.
-        if step.irreversible and any(other.forward.outcome is CallOutcome.REFUSED for other in not_started):
+        if step.irreversible and any(other.outcome is CallOutcome.REFUSED for other in not_started):
             admitted.refuse(PARALLEL_FAILED)
 
     async def commit(self) -> None:
@@ -356,7 +354,7 @@ class PolicyGuard:
         A call without a result will be undone, which could leave half of its group.
         """
         steps = [step for group in self.policy.all_or_none for tool in group for step in self.spending.steps(tool)]
-        are_answered = all(step.forward.outcome is CallOutcome.DONE for step in steps)
+        are_answered = all(step.outcome is CallOutcome.DONE for step in steps)
         return are_answered and not missing_calls(self.policy, self._tools_in_effect())
 
     def _remember(self, call: ValidatedCall, result: JsonValue) -> None:
@@ -491,7 +489,7 @@ class PolicyGuard:
             context=call.caller.context,
             queue=call.caller.queue,
         )
-        return SagaStep(call.tool, context, call.args)
+        return SagaStep.new(call.tool, context, call.args)
 
     def _payments(self, call: ValidatedCall) -> list[SagaStep]:
         """The steps that pay for a call, or may still do so."""
@@ -500,7 +498,7 @@ class PolicyGuard:
         steps = self.spending.steps(call.tool.paid_by)
         if _is_only_delivery(call):
             steps += [step for step in self.saga.steps if step.reuses_payment]
-        return [step for step in steps if _pays(step, call) and step.undo.status is CompensationStatus.NONE]
+        return [step for step in steps if _pays(step, call) and step.record.compensation is CompensationStatus.NONE]
 
     def _check_paid(self, call: ValidatedCall, *, must_be_done: bool = False) -> None:
         """Raise ``PolicyRefused`` if a call's tool declares ``paid_by``, and its purchase has no payment.
@@ -517,7 +515,7 @@ class PolicyGuard:
 
         payments = self._payments(call)
         if must_be_done:
-            payments = [step for step in payments if step.forward.outcome is CallOutcome.DONE]
+            payments = [step for step in payments if step.outcome is CallOutcome.DONE]
         if payments:
             return
 
@@ -544,7 +542,7 @@ class PolicyGuard:
             origins=self.seen.untrusted_values(step.tool, step.args),
             expires_in=self.policy.approval_within,
             requester=user if self.policy.four_eyes else None,
-            stopped=lambda: self.saga.stopping or step.forward.outcome is not None or withdrawn(),
+            stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),
         )
         return closed.outcome
 

@@ -19,7 +19,7 @@ from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
-from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, StoredModel
 from countermand.saga.policy.calls import ValidatedCall
@@ -149,16 +149,16 @@ class SpendingTracker:
         wanted = (call.action, call.args, call.price, call.caller.agent)
         for step, counted in self._calls.items():
             is_equal = (step.once_per.action, step.args, counted.price, step.call.agent) == wanted
-            if is_equal and _may_have_effect(step) and not step.once_per.is_gone:
+            if is_equal and _counts(step) and not step.once_per.is_gone:
                 return step
         return None
 
     def _counts(self, step: SagaStep) -> bool:
         """Whether a step counts against limits. Until it has an outcome, its original counts in its place."""
         original = self._calls[step].original
-        if original is not None and step.forward.outcome is None and _may_have_effect(original):
+        if original is not None and step.outcome is None and _counts(original):
             return False
-        return _may_have_effect(step)
+        return _counts(step)
 
     def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
@@ -321,11 +321,11 @@ def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
     )
 
 
-def _may_have_effect(step: SagaStep) -> bool:
-    """False only if a step certainly has no effect. So a step in doubt keeps counting against limits."""
-    undone = step.undo.status in {CompensationStatus.DONE, CompensationStatus.NOOP} and not step.awaits_recheck
+def _counts(step: SagaStep) -> bool:
+    """Whether a step counts against limits. A read does too, and so does a step that is in doubt or still watched."""
+    may_land_after_undo = step.awaits_recheck and step.outcome is not CallOutcome.REFUSED
     # A duplicate step reuses an earlier call's result (``once_per``), and makes no call itself.
-    return step.forward.outcome is not CallOutcome.REFUSED and not undone and not step.once_per.is_duplicate
+    return (step.record.in_effect or may_land_after_undo) and not step.once_per.is_duplicate
 
 
 # The rule ``incomplete``: nothing becomes final while only a part of the work that belongs together is done.

@@ -23,11 +23,11 @@ from countermand.saga.model.ids import BATCH_QUEUE, SagaName
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.masking import masked, masked_json, masked_start
 from countermand.saga.model.policy import Money, in_major_units
-from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.reports import LASTING, RollbackCause, SagaState, is_untouched
 from countermand.saga.model.serialization import kind_of, leaves_in
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, StepContext
+from countermand.saga.model.types import FrozenModel, JsonObject, StepContext
 from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.records.facts import Ending, FailureId, SagaFacts, states_of
 from countermand.saga.records.money import MoneyKind
@@ -201,7 +201,7 @@ def contents_of(
     # An open, committed or kept saga shows only what is in effect. Any other shows what it attempted.
     shown = steps
     if state is SagaState.OPEN or state in LASTING:
-        shown = [step for step in steps if not _was_refused_or_undone(step)]
+        shown = [step for step in steps if is_untouched(step.outcome, step.compensation)]
 
     money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(shown, tools).items())
     summary = masked(_summary(shown, tools))[:_LONGEST_SUMMARY]
@@ -213,10 +213,6 @@ def origin_labels(first_call: StepContext, *, thread: str, task_queue: str) -> d
     starter = first_call.started_by or first_call.principal
     # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
     return {"starter": starter.stored.user or "", "thread": thread, "queue": task_queue.removesuffix(BATCH_QUEUE)}
-
-
-def _was_refused_or_undone(step: RecordedStep) -> bool:
-    return step.outcome is CallOutcome.REFUSED or step.compensation is not CompensationStatus.NONE
 
 
 def _search_terms(

@@ -41,7 +41,7 @@ class Residuals:
     @property
     def unresolved(self) -> list[SagaStep]:
         """The held steps that are not left as they are."""
-        return [step for step in self.held if not (step.undo.is_left or step.stays_unclear)]
+        return [step for step in self.held if not (step.record.is_left_by_operator or step.stays_unclear)]
 
     @property
     def needing_operator(self) -> list[SagaStep]:
@@ -50,7 +50,9 @@ class Residuals:
 
     def _awaits_call(self, step: SagaStep) -> bool:
         """Whether a step's undo has failed without the call's result, which may yet come."""
-        return step in self.running and step.undo.status is CompensationStatus.FAILED and not step.undo.holds_saga
+        return (
+            step in self.running and step.record.compensation is CompensationStatus.FAILED and not step.undo.holds_saga
+        )
 
     def unless_awaiting(self, state: SagaState) -> SagaState:
         """Correct the state of a rollback, whose rules know nothing of calls that may still return."""
@@ -96,8 +98,8 @@ class Residuals:
         for step in self.held:
             # A step is stopped by its own conflict, or by that of the step which it waits for.
             blocker = waiting.get(step, step)
-            stays_whole = blocker.undo.holds_saga and step.forward.outcome is CallOutcome.DONE
-            if stays_whole or (blocker.undo.conflict is not None and step.tool.is_restorable):
+            stays_whole = blocker.undo.holds_saga and step.outcome is CallOutcome.DONE
+            if stays_whole or (blocker.record.conflict is not None and step.tool.is_restorable):
                 unlocked.append(step)
         return unlocked
 
@@ -109,29 +111,29 @@ class Residuals:
         held = self.held
         is_known = any(not step.call.is_orphan for step in self.steps)
         is_any_doubled = any(step.call.is_extra_effect for step in held)
-        is_any_given_up = any(step.undo.is_given_up for step in held)
+        is_any_given_up = any(step.record.is_given_up for step in held)
         if not is_known or is_any_doubled or is_any_given_up or any(map(self._was_rolled_back, self.steps)):
             return False
         if any(step.undo.holds_saga for step in held):
             # A tool objects only to the undo of an effect that it has found, even if the call got no response.
-            return all(step.forward.was_built_on or step.undo.holds_saga for step in self.unresolved)
+            return all(step.was_built_on or step.undo.holds_saga for step in self.unresolved)
         has_pivot = any(step.irreversible for step in held)
-        return has_pivot and all(step.undo.status is CompensationStatus.NONE for step in held)
+        return has_pivot and all(step.record.compensation is CompensationStatus.NONE for step in held)
 
     def _was_rolled_back(self, step: SagaStep) -> bool:
         """Whether the undo of a call that the saga has built on has begun, or is done.
 
         A healthy saga undoes other steps too: an optional call that has failed, an unused reservation, a second effect.
         """
-        is_write = step.tool.effect is not EffectKind.READ and step.forward.outcome is not CallOutcome.REFUSED
+        is_write = step.tool.effect is not EffectKind.READ and step.outcome is not CallOutcome.REFUSED
         if not is_write or step.is_reservation or step.call.is_extra_effect:
             return False
-        if step.undo.keeps_effect and self.final_state not in LASTING:
+        if step.record.is_settled and self.final_state not in LASTING:
             # It was settled by a rollback that had ended before the saga was reopened.
             return True
         # An undo whose ``undoable`` has said no may have a number, but has changed nothing.
-        has_begun = step.undo.no is not None and not step.undo.holds_saga
-        return step.forward.was_built_on and (has_begun or step.was_undone)
+        has_begun = step.record.undo_no is not None and not step.undo.holds_saga
+        return step.was_built_on and (has_begun or step.was_undone)
 
     def refusal_of(self, decision: ResidualDecision) -> str | None:
         """Why a decision is not admitted, with the alternatives; None if it is."""
@@ -204,10 +206,10 @@ def _awaiting(residual: Residual) -> Residual:
 
 
 def _why_no_conflict(step: SagaStep, *, overwrites: bool) -> str | None:
-    if step.undo.conflict is None:
+    if step.record.conflict is None:
         return f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up"
     # An undo overwrites only the values that the operator has seen, and it recognizes them by their fingerprint.
-    if overwrites and not step.undo.conflict.fingerprint:
+    if overwrites and not step.record.conflict.fingerprint:
         return f"{step.tool.name} can't overwrite this: use --keep, or take the change back and --retry"
     return None
 
@@ -217,7 +219,7 @@ def _why_no_retry(step: SagaStep, steps: Sequence[SagaStep]) -> str | None:
     if blocker and blocker.undo.holds_saga:
         return f"step {blocker.no} ({blocker.tool.name}) can no longer be undone: decide that first"
     # Without a result, the undo of a call's second effect could hit the one that has to remain.
-    is_unidentified = step.call.is_extra_effect and step.forward.outcome is CallOutcome.UNKNOWN
+    is_unidentified = step.call.is_extra_effect and step.outcome is CallOutcome.UNKNOWN
     if step.tool.undo is None or is_unidentified or step.in_doubt:
         return f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up"
     return None

@@ -409,14 +409,14 @@ class SettleSaga:
         if step.may_be_in_effect:
             await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
 
-        if step.undo.status is CompensationStatus.PENDING:
+        if step.record.compensation is CompensationStatus.PENDING:
             # If the retries fail too, the step is escalated again, with a new entry and alert.
             self._escalated.discard(step)
             if step.polling:
                 return str(step.polling.pending)
-            return f"the undo failed again, and is retried in the background: {step.undo.error}"
+            return f"the undo failed again, and is retried in the background: {step.record.message}"
         if step.may_be_in_effect:
-            return f"the undo failed again: {step.undo.error}"
+            return f"the undo failed again: {step.record.message}"
         return "undone" if step.leaves_no_effect else "undone; it will be checked again"
 
     def _accept(self) -> None:
@@ -494,7 +494,7 @@ class SettleSaga:
             state=state,
             cause=cause,
             cancelled=is_caused_by(CauseKind.CANCELLED, cause),
-            steps=tuple(step.report() for step in self._steps if not step.is_pause),
+            steps=tuple(step.report() for step in self._steps if not step.record.is_pause),
             residuals=self._residuals.described(),
             pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
@@ -513,7 +513,7 @@ async def _reopen_later(step: RecordedStep) -> None:
 
 def _may_return_what_to_undo(step: SagaStep) -> bool:
     """Whether a call's code may still be running, and its undo would make use of its result."""
-    return step.forward.has_lost_attempt and step.forward.outcome is CallOutcome.UNKNOWN and not step.tool.repeatable
+    return step.record.lost_attempt and step.outcome is CallOutcome.UNKNOWN and not step.tool.repeatable
 
 
 def _was_reset() -> bool:
@@ -526,7 +526,7 @@ async def _record_manual_undo(step: SagaStep, decision: ResidualDecision) -> str
     """Record a manual undo, unless the probe still finds the effect. Returns a message for the operator."""
     answer = ProbeAnswer.UNKNOWN
     # In a conflict, a probe can't tell the call's effect from what a person has left.
-    if step.tool.probe is not None and step.undo.conflict is None and not decision.despite_probe:
+    if step.tool.probe is not None and step.record.conflict is None and not decision.despite_probe:
         answer = (await call_probe(step)).answer
     if answer in {ProbeAnswer.LANDED, ProbeAnswer.INCOMPLETE}:
         raise _NotCarriedOut(f"not recorded: the probe of {step.tool.name} still finds the effect")

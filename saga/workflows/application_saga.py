@@ -477,7 +477,7 @@ class ApplicationSaga:
         #
         # A call that ``_stop_if_held_up`` has stopped has not failed for good, unless the step before it has. It was
         # stopped at once, so that step may still be pending, without an outcome.
-        was_only_held_up = sent.behind is not None and sent.behind.forward.outcome in {None, CallOutcome.DONE}
+        was_only_held_up = sent.behind is not None and sent.behind.outcome in {None, CallOutcome.DONE}
         if was_only_held_up or reply.result is not None or self._is_over():
             return await self._reply_unless_pending(request, state)
         return reply

@@ -96,7 +96,7 @@ class ClientApprovalGate:
             return self._is_over() or state.approval is None or state.approval.id != approval_id
 
         decision = self._guard.approvals.request(
-            SagaStep(call.tool, context, call.args),
+            SagaStep.new(call.tool, context, call.args),
             approval_id=approval_id,
             cost=call.price,
             current=call.current,
@@ -180,7 +180,7 @@ def refusal_after_answer(request: CallRequest, state: ClientCallState) -> str:
     if step is None or step.forward.failure is None:
         return ""
     # A call that its own client has stopped, as when the run was interrupted, has not had its try.
-    if step.forward.outcome is not CallOutcome.REFUSED or step.scheduling.cancelled_by_client:
+    if step.outcome is not CallOutcome.REFUSED or step.scheduling.cancelled_by_client:
         return ""
     # Nor has a call that was refused before it reached its provider, as for a busy lock.
     was_tried = step.forward.activity is not None and not step.forward.not_called

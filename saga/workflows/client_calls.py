@@ -95,7 +95,7 @@ class ClientCallState:
         if step is None or step.call.queue is None:
             return False
         # The code of a pending call has returned already, so that step no longer needs the process.
-        return step.forward.outcome is None and step.polling is None and not step.scheduling.cancelled_by_client
+        return step.outcome is None and step.polling is None and not step.scheduling.cancelled_by_client
 
     @property
     def outlives_sender(self) -> bool:
@@ -104,7 +104,7 @@ class ClientCallState:
         if step is None:
             return False
         # A step without a ``queue`` is not bound to its sender. Nor is one in the outbox, but that has not started.
-        runs_on_worker = step.call.queue is None and step.forward.outcome is None and not step.tool.outbox
+        runs_on_worker = step.call.queue is None and step.outcome is None and not step.tool.outbox
         return step.client.orphaned or runs_on_worker
 
 
@@ -209,9 +209,9 @@ class ClientCallTable:
 
 def result_of(step: SagaStep) -> JsonObject | None:
     """What a client gets for a step; None unless the step is done or queued."""
-    is_queued = step.scheduling.queued and step.forward.outcome is None
-    is_done = step.forward.outcome is CallOutcome.DONE
+    is_queued = step.scheduling.queued and step.outcome is None
+    is_done = step.outcome is CallOutcome.DONE
     if step.tool.outbox and (is_queued or is_done):
         # The commit may have made the call since. A repeat still gets the answer that the first request got.
         return Queued().model_dump()
-    return step.forward.result if is_done else None
+    return step.record.result if is_done else None

@@ -179,8 +179,8 @@ def refund_one_cent(real, step, *args, **options):
 
 def repeat_the_key(real, undo, *, is_last):
     real(undo, is_last=is_last)
-    if undo.recheck.key_suffix:
-        undo.recheck = undo.recheck.model_copy(update={"key_suffix": ":again"})
+    if (check := undo._step.record.check).key_suffix:
+        undo._step.change(check=check.model_copy(update={"key_suffix": ":again"}))
 
 
 async def undo_blindly(_real, _tool, undo, call, args, **_options):

@@ -22,6 +22,7 @@ from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext
@@ -148,7 +149,7 @@ revoke_transaction = ToolSpec(
     result=RevokeTransactionResult,
     forward=_revoke,
     probe=_find_revocation,
-    undoes_by_key=True,
+    undo_by=UndoBy.KEY,
     approval="never",
     idempotent=True,
     declared_timeout=timedelta(minutes=2),

@@ -14,6 +14,7 @@ from countermand.saga.model.reports import (
     ResidualStatus,
     SagaReport,
 )
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
@@ -34,7 +35,7 @@ def _can_be_repeated(residual: Residual, tool: ToolSpec | None) -> bool:
     if residual.status is ResidualStatus.WATCHING:
         # A request that got no response may still reach the provider, and the saga would then undo it. Unless it finds
         # that effect by its key, it could hit the effect of the new call.
-        return tool.undoes_by_key or (tool.probe_by == "key" and tool.undoes_by_id)
+        return tool.undoes_by_key or (tool.probe_by == "key" and tool.undo_by is UndoBy.ID)
     # With this status, the call was undone, and the saga only rechecks that its effect is gone. Without a probe, it
     # does that with another undo, which could hit the effect of the new call.
     is_recheck_harmless = tool.undo_names_effect or tool.probe is not None

@@ -38,7 +38,7 @@ from countermand.saga.audit.receipt_checks import VerificationReport, read_leaf
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
 from countermand.saga.model.errors import AuditError, TemporalUnreachable
-from countermand.saga.model.reports import CompensationStatus, SagaState
+from countermand.saga.model.reports import NOTHING_LEFT, SagaState
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
 from countermand.saga.recovery.saga_reader import final_states
 from countermand.settings import Settings, database_location
@@ -267,7 +267,7 @@ def _outcome(entries: Iterable[AuditEntry]) -> TurnOutcome | None:
             case OutcomeEntry() if entry.outcome is not CallOutcome.REFUSED and not entry.repeated:
                 # A call with an unknown outcome counts too. A repeated one was not made: it got an earlier result.
                 in_effect.add(entry.step_no)
-            case UndoEntry() if entry.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
+            case UndoEntry() if entry.compensation in NOTHING_LEFT:
                 in_effect.discard(entry.step_no)
             case CloseEntry():
                 # The outcome "no effect" exists only for a turn, which we recognize by an agent's decision. Any other

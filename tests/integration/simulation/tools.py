@@ -12,6 +12,7 @@ from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavail
 from countermand.saga.model.default_timeouts import LANDS_WITHIN, VISIBLE_WITHIN
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import RETRANSMISSION_TIME, EffectKind, FrozenModel, ObjectSnapshot
@@ -112,10 +113,9 @@ def _tool(
         undo=undo if undoable else None,
         undo_name=f"undo_{name}" if undoable else None,
         probe=probe if probed and not reads else None,
-        undoes_by_key=keyed,
+        undo_by=(UndoBy.FENCED_KEY if fenced else UndoBy.KEY) if keyed else UndoBy.VALUES,
         declared_timeout=timeout,
         idempotent=keyed,
-        rejects_late_calls=keyed and fenced,
         lands_within=LANDS_WITHIN if gateway else timedelta(seconds=latest),
         visible_within=VISIBLE_WITHIN if gateway else timedelta(seconds=STALE_FOR),
     )

@@ -10,6 +10,7 @@ from typing import Literal
 from pydantic import BaseModel
 
 from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel
@@ -193,9 +194,8 @@ def faulty_tool[WireT: BaseModel](
         undo=undo if can_undo else None,
         undo_name=f"undo_{name}" if can_undo else None,
         probe=probe,
-        undoes_by_key=True,
         idempotent=True,
-        rejects_late_calls=True,
+        undo_by=UndoBy.FENCED_KEY,
         lands_within=start_to_close,
         visible_within=start_to_close,
         declared_timeout=start_to_close,

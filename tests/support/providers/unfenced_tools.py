@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 from countermand import ProbeResult, StepContext, UndoResult
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind
@@ -54,7 +55,7 @@ hold_unfenced = ToolSpec(
     idempotent=True,
     lands_within=START_TO_CLOSE,
     visible_within=START_TO_CLOSE,
-    undoes_by_key=True,
+    undo_by=UndoBy.KEY,
 )
 
 TOOLS = Toolset(hold_unfenced)

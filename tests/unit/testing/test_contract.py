@@ -8,6 +8,7 @@ from typing import override
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.tool_options import UndoBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from tests.support.contract import Finding, Happened, Rule, check_tool
@@ -93,7 +94,7 @@ class Shelves:
         self.down = False
 
     def tool(
-        self, effect: EffectKind = EffectKind.COMPENSABLE, *, rejects_late_calls: bool = True
+        self, effect: EffectKind = EffectKind.COMPENSABLE, *, undo_by: UndoBy = UndoBy.FENCED_KEY
     ) -> ToolSpec[PutLabel, Label]:
         return ToolSpec(
             name="put_label",
@@ -106,8 +107,7 @@ class Shelves:
             undo_name="take_label",
             probe=self.probe,
             idempotent=True,
-            rejects_late_calls=rejects_late_calls,
-            undoes_by_key=True,
+            undo_by=undo_by,
         )
 
 
@@ -253,7 +253,7 @@ async def test_a_finding_names_the_tool_the_rule_and_the_observation() -> None:
 async def test_a_tool_that_does_not_reject_late_calls_needs_no_tombstone() -> None:
     shelves = WithoutTombstone()
 
-    assert await check(shelves, shelves.tool(rejects_late_calls=False)) == []
+    assert await check(shelves, shelves.tool(undo_by=UndoBy.KEY)) == []
 
 
 async def test_a_read_with_an_effect_is_found() -> None:

@@ -5,7 +5,7 @@ instances. It keeps the token until at least 24 hours after their termination, s
 launches nothing.
 
 But a token that was never used can't be blocked. An undo that finds no instance is therefore repeated when no launch
-can still be running (``rejects_late_calls=False``), and it polls, because a new instance can be missing from lists.
+can still be running (it is not fenced), and it polls, because a new instance can be missing from lists.
 Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
 """
 

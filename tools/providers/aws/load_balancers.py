@@ -2,7 +2,7 @@
 
 Elastic Load Balancing has no tokens. The names are digests of the step's key, and creating the same name again with the
 same settings succeeds. A deleted name is free again, so an undo is repeated when no call can still be running
-(``rejects_late_calls=False``). Source: the documentation of CreateLoadBalancer and CreateTargetGroup.
+(it is not fenced). Source: the documentation of CreateLoadBalancer and CreateTargetGroup.
 """
 
 import hashlib

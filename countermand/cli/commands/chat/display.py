@@ -20,6 +20,7 @@ from countermand.saga.model.ids import short_reference
 from countermand.saga.model.masking import why_never_stored
 from countermand.saga.model.reports import (
     KEEP_THE_REST,
+    NOTHING_LEFT,
     UNDONE,
     ApprovalRequest,
     CompensationStatus,
@@ -123,7 +124,7 @@ def _table(report: SagaReport) -> Table:
         if undo and step.undo_no:
             undo += f" ({step.undo_no})"
 
-        is_gone = step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
+        is_gone = step.compensation in NOTHING_LEFT
         if step.no in watched_steps:
             is_gone = False
             undo, undo_colour = _WATCHING

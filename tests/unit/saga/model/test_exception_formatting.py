@@ -123,7 +123,7 @@ def test_a_failure_is_one_line_but_a_refusal_reaches_the_model_up_to_a_kilobyte(
         return Nothing()
 
     tool = ToolSpec(name="t", description="", effect=EffectKind.READ, args=Nothing, result=Nothing, forward=forward)
-    step = SagaStep(tool=tool, args={}, call=StepContext(saga_id="s", step_no=1, key="s:1"))
+    step = SagaStep.new(tool=tool, args={}, call=StepContext(saga_id="s", step_no=1, key="s:1"))
 
     step.fail(CallOutcome.UNKNOWN, CauseKind.UNKNOWN, LONG)
     assert step.forward.failure is not None
