@@ -111,7 +111,7 @@ class TemporalSessionReader:
         return result
 
     async def saga_status(self, saga_id: str) -> JsonObject | None:
-        """The ledger of a saga of this tenant. That of a turn without a saga is committed, and has no steps."""
+        """The report of a saga of this tenant. That of a turn without a saga is committed, and has no steps."""
         turn = parse_turn_id(saga_id)
         stored = turn and await self._conversations.read_turn(*turn)
         if stored and not stored.saga_id and stored.message.sender.tenant == self.tenant:

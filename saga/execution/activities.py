@@ -50,6 +50,7 @@ from countermand.saga.execution.results import (
 )
 from countermand.saga.execution.undo_activities import preview_activity, undo_activity, undoable_activity
 from countermand.saga.execution.undo_verification import (
+    Seen,
     finds_effect,
 )
 from countermand.saga.execution.unnamed import check_same_folder
@@ -325,7 +326,7 @@ async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPi
     async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, tool.lookup_timeout)):
         await check_same_folder(step.call)
         call = step.call.model_copy(update={"snapshot": snapshot})
-        return await finds_effect(tool, call, recorded_args(tool, step.args), only_own=True) is False
+        return await finds_effect(tool, call, recorded_args(tool, step.args), only_own=True) is Seen.ABSENT
 
 
 def _price(

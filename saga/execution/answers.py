@@ -35,7 +35,7 @@ from countermand.saga.execution.results import (
     recordable_snapshot,
     result_payload,
 )
-from countermand.saga.execution.undo_verification import finds_effect
+from countermand.saga.execution.undo_verification import Seen, finds_effect
 from countermand.saga.model.activity_inputs import StepOutput
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
@@ -149,11 +149,11 @@ class CallLookup:
         request = AttemptRequest(tool, ToolOperation.PROBE, within, self.call, has_rate_slot=True)
         try:
             async with self.pipeline.attempt(request):
-                is_found = await _until_answered(partial(finds_effect, tool, self.call, load(tool.args, self.args)))
+                seen = await _until_answered(partial(finds_effect, tool, self.call, load(tool.args, self.args)))
         except ToolUnavailable:
             log_for_saga(f"the probe of {tool.name} keeps failing, so its refusal is believed: fix probe=")
             return
-        if is_found:
+        if seen is Seen.PRESENT:
             raise DoubtfulAnswer(str(refusal), "but its probe finds the effect", FaultKind.UNANSWERED) from refusal
 
     async def read_object(self) -> ObjectSnapshot | None:
@@ -252,7 +252,7 @@ async def _with_retries(look: Callable[[StepContext], Awaitable[_Sighting]], cal
     return await attempt(PROBE_ATTEMPTS + 1)
 
 
-async def _until_answered(probe: Callable[[], Awaitable[bool | None]]) -> bool | None:
+async def _until_answered(probe: Callable[[], Awaitable[Seen]]) -> Seen:
     pauses = Backoff(0.2, 5).seconds()
     while True:
         with suppress(Exception):

@@ -22,7 +22,7 @@ from temporalio import workflow
 from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError, is_cancelled_exception
 
 from countermand.saga.execution.activity_scheduling import despite_outage, look_up
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.results import is_other_result
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import ProbeOutput
@@ -38,7 +38,7 @@ from countermand.saga.pipeline.attempts import LateResult
 _CANNOT_TELL = ProbeOutput(answer=ProbeAnswer.UNKNOWN)
 
 
-async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
+async def take_baseline(saga: LiveSaga, step: SagaStep) -> None:
     """Take a step's probe lock, and record what its probe shows before the call.
 
     Raises:
@@ -48,17 +48,17 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
     """
     lock = _probe_lock_of(step)
     # A failed sibling keeps the lock until the rollback, which may itself wait for this step.
-    while ledger.locks.wants_probe_lock(lock):
-        await workflow.wait_condition(lambda: not ledger.locks.wants_probe_lock(lock) or ledger.failure is not None)
-        if ledger.failure is not None:
+    while saga.locks.wants_probe_lock(lock):
+        await workflow.wait_condition(lambda: not saga.locks.wants_probe_lock(lock) or saga.failure is not None)
+        if saga.failure is not None:
             return
     # The holder may be a batch's line, or past its pivot. Its fault must not fail this call.
-    longest_recovery = timeout_past_pivot(ledger.options.lock_timeout) + step.tool.late_window(step.call)
-    outage_timeout = ledger.options.lock_timeout
-    if ledger.pivoted and step.client_options.can_finish_later:
+    longest_recovery = timeout_past_pivot(saga.options.lock_timeout) + step.tool.late_window(step.call)
+    outage_timeout = saga.options.lock_timeout
+    if saga.pivoted and step.client_options.can_finish_later:
         # The saga can't roll back any more, so a refusal would need an operator.
         outage_timeout = timeout_past_pivot(outage_timeout)
-    hidden_until = await ledger.locks.acquire_probe_lock(
+    hidden_until = await saga.locks.acquire_probe_lock(
         step, lock, within=step.tool.timeout + longest_recovery, outage_timeout=outage_timeout
     )
 
@@ -66,10 +66,10 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
     earlier = None
     # A longer time means that an equal call got no response. A call without a fault does not wait minutes for that.
     if hidden_for <= step.tool.visible_within:
-        earlier = await _earlier_matches(ledger, step)
+        earlier = await _earlier_matches(saga, step)
     if earlier is not None and hidden_for > timedelta():
         await workflow.sleep(hidden_for, summary=f"step {step.no} waits until an equal call shows")
-        earlier = await _earlier_matches(ledger, step)
+        earlier = await _earlier_matches(saga, step)
     step.record_baseline(ProbeBaseline(lock=lock, earlier=earlier))
 
 
@@ -79,10 +79,10 @@ def _probe_lock_of(step: SagaStep) -> str:
     return f"{step.tool.first_name}:{short_digest([*locks] or step.args)}"
 
 
-async def _earlier_matches(ledger: SagaLedger, step: SagaStep) -> tuple[str, ...] | None:
+async def _earlier_matches(saga: LiveSaga, step: SagaStep) -> tuple[str, ...] | None:
     """The ids of all equal effects. None if the probe fails, or returns a single record, which may hide others."""
     try:
-        probed = await despite_outage(partial(look_up, step), ledger.options.recovery_time)
+        probed = await despite_outage(partial(look_up, step), saga.options.recovery_time)
     except ActivityError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error

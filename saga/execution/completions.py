@@ -7,7 +7,7 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.step import PollSchedule, SagaStep
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import CompensationStatus, SagaState
@@ -44,8 +44,8 @@ def check_reference(completion: StepCompletion, reference: str | None) -> None:
 class CompletionHandler:
     """Handles the update ``countermand.complete``, which reports on a pending call or undo."""
 
-    def __init__(self, ledger: SagaLedger) -> None:
-        self._ledger = ledger
+    def __init__(self, saga: LiveSaga) -> None:
+        self._saga = saga
         self._hints = 0
 
     def register(self) -> None:
@@ -56,12 +56,12 @@ class CompletionHandler:
         """Hand a completion to the step's poll schedule, which wakes the task that acts on it."""
         step = self._step_of(received.completion)
         if self._is_retraction(step, received.completion):
-            self._ledger.retract(step, received.completion)
+            self._saga.retract(step, received.completion)
             return True
         if _ends_retries(step, received.completion):
             step.undo.revert(received.completion.failure)
             step.undo.stop_retries()
-            self._ledger.journal.record_undo(step, f"operator:{received.completion.by}")
+            self._saga.journal.record_undo(step, f"operator:{received.completion.by}")
             return True
 
         wait = _wait_for(step, received.completion)
@@ -78,7 +78,7 @@ class CompletionHandler:
     def _check(self, received: ValidatedCompletion) -> None:
         """The update's validator. A completion that it rejects leaves no event in the history."""
         completion = received.completion
-        check_signature(completion, self._ledger.options.approver)
+        check_signature(completion, self._saga.options.approver)
         step = self._step_of(completion)
         if self._is_retraction(step, completion):
             check_reference(completion, step.call.reference)
@@ -88,7 +88,7 @@ class CompletionHandler:
     def _step_of(self, completion: StepCompletion) -> SagaStep:
         """The step that a completion is about. Raises ``ApplicationError`` if this workflow does not take it."""
         step_key = step_of(completion).call_key
-        step = next((step for step in self._ledger.steps if step.call.step_key == step_key), None)
+        step = next((step for step in self._saga.steps if step.call.step_key == step_key), None)
         is_excess_hint = completion.status == "changed" and self._hints >= _MAX_HINTS
         if step is None or is_excess_hint:
             raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
@@ -99,7 +99,7 @@ class CompletionHandler:
         # A step without a task was taken over from another workflow, only to be undone.
         has_returned = step.scheduling.task is not None and step.scheduling.task.done()
         was_pending_and_is_done = has_returned and step.is_finished and step.call.reference is not None
-        may_commit = self._ledger.state is SagaState.OPEN and self._ledger.failure is None
+        may_commit = self._saga.state is SagaState.OPEN and self._saga.failure is None
         return bool(completion.failure) and not completion.undo and was_pending_and_is_done and may_commit
 
 

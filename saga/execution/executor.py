@@ -1,6 +1,6 @@
 """``SagaExecutor``: runs steps inside a workflow, and undoes them whatever the workflow's own code does.
 
-A step is entered in the ledger before its call is sent, so a rollback knows every call that may have had an effect::
+A step is registered before its call is sent, so a rollback knows every call that may have had an effect::
 
     step = saga.register(book, {"hotel": "Ritz"}, rule="allowlist")    # gives the call its number and its key
     saga.launch(step)                                                  # runs the call in a task of its own
@@ -10,7 +10,7 @@ A step is entered in the ledger before its call is sent, so a rollback knows eve
 Once the pivot (the first irreversible step) may have taken effect, the saga can't roll back. A tool with
 ``outbox=True`` avoids that: its calls are queued until the commit.
 
-A workflow reset rewinds the ledger, but not the effects of later calls. ``resets.py`` reconciles the two.
+A workflow reset rewinds the steps, but not the effects of later calls. ``resets.py`` reconciles the two.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from temporalio import workflow
 
 from countermand.saga.execution.completions import CompletionHandler
 from countermand.saga.execution.handing_over import hand_over, later_segments
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import roll_back, stop_steps
 from countermand.saga.execution.size_limits import limit_reached
@@ -77,11 +77,11 @@ class SagaExecutor:
         self._finishes_after_pivot = finishes_after_pivot
         self._keeps_calls = keeps_calls
 
-        self._ledger = SagaLedger(self.id, [], self.options, self.principal)
-        CompletionHandler(self._ledger).register()
-        self._ledger.thread = session or thread
-        self.journal = self._ledger.journal
-        self._runner = StepRunner(self._ledger)
+        self._saga = LiveSaga(self.id, [], self.options, self.principal)
+        CompletionHandler(self._saga).register()
+        self._saga.thread = session or thread
+        self.journal = self._saga.journal
+        self._runner = StepRunner(self._saga)
         self._replacements: tuple[ReplacedCall, ...] = ()
         self._rollback: asyncio.Task[None] | None = None
         self._report_of_later_segment: SagaReport | None = None
@@ -91,45 +91,45 @@ class SagaExecutor:
         # Recovery finds a saga by its state in the search attributes. A client may set that state as it starts the
         # workflow, which saves this command. ``visibility`` is off for a server that has no such attribute.
         if self.options.visibility and workflow.info().typed_search_attributes.get(SAGA_STATE) is None:
-            self._ledger.enter(SagaState.OPEN)
+            self._saga.enter(SagaState.OPEN)
 
     @property
     def steps(self) -> list[SagaStep]:
         """The steps in the order of their start."""
-        return self._ledger.steps
+        return self._saga.steps
 
     @property
     def state(self) -> SagaState:
         """The saga's current state."""
-        return self._ledger.state
+        return self._saga.state
 
     @property
     def pending(self) -> tuple[PendingStep, ...]:
         """The calls and undos that the saga waits for."""
-        return self._ledger.pending
+        return self._saga.pending
 
     @property
     def pivoted(self) -> bool:
         """Whether an irreversible step had its effect, or may have had it: the saga only goes forward."""
-        return self._ledger.pivoted
+        return self._saga.pivoted
 
     @property
     def stopping(self) -> bool:
         """Whether the saga takes no further steps, so that waiting for one, or for its approval, is pointless."""
-        cancelled = self.cancel_cause() is not None and not self._ledger.pivoted
-        return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
+        cancelled = self.cancel_cause() is not None and not self._saga.pivoted
+        return cancelled or self._saga.failure is not None or self.state is not SagaState.OPEN
 
     def record_undeclared(self, tools: tuple[str, ...]) -> None:
         """Set the tools that have run outside the saga, which the cause of a rollback names."""
-        self._ledger.undeclared = tools
+        self._saga.undeclared = tools
 
     def record_request(self, text: str) -> None:
         """Keep the words of the saga's request, by which a search finds it."""
-        self._ledger.said = f"{self._ledger.said}\n{text}".strip()
+        self._saga.said = f"{self._saga.said}\n{text}".strip()
 
     def record_response(self, response: JsonObject) -> None:
         """Set the response that the saga's record keeps for a repeated request."""
-        self._ledger.response = response
+        self._saga.response = response
 
     def record_replacements(self, replacements: tuple[ReplacedCall, ...]) -> None:
         """Set the refused calls that other calls have replaced, for the report."""
@@ -141,7 +141,7 @@ class SagaExecutor:
         If this saga fails too, it then ends as ``kept``, even if none of its own calls has finished.
         A rollback can't reach the other saga's calls, and so ends as ``partly_compensated``.
         """
-        self._ledger.continues_kept = True
+        self._saga.continues_kept = True
 
     def register(
         self,
@@ -154,7 +154,7 @@ class SagaExecutor:
         action: str = "",
         locks: tuple[str, ...] = (),
     ) -> SagaStep:
-        """Give the next call its number and its row in the ledger; ``launch`` runs it.
+        """Give the next call its number and its step; ``launch`` runs it.
 
         Register all calls of one model message before you launch the first.
 
@@ -172,7 +172,7 @@ class SagaExecutor:
         """
         self.check_open()
         if (why := limit_reached(len(self.steps))) is not None:
-            raise self._ledger.fail(RollbackCause(kind=CauseKind.LIMIT, message=why))
+            raise self._saga.fail(RollbackCause(kind=CauseKind.LIMIT, message=why))
 
         no = len(self.steps) + 1
         locks += tool.locks_of(args, self.principal)
@@ -190,8 +190,8 @@ class SagaExecutor:
             session=self._session,
             agent=agent,
             rule=rule,
-            continues_kept=self._ledger.continues_kept,
-            undeclared=self._ledger.undeclared_effects,
+            continues_kept=self._saga.continues_kept,
+            undeclared=self._saga.undeclared_effects,
             locks=locks,
             retransmission_time=self.options.retransmission_time,
         )
@@ -231,8 +231,8 @@ class SagaExecutor:
         if step.outcome is CallOutcome.DONE and step.record.result is not None:
             return
 
-        if self._ledger.failure is not None:
-            raise SagaFailed(self._ledger.failure)
+        if self._saga.failure is not None:
+            raise SagaFailed(self._saga.failure)
         message = step.forward.failure.message if step.forward.failure else "it was not run"
         if step.forward.failure and step.forward.failure.kind is CauseKind.REFUSED:
             raise ToolRefused(message)
@@ -262,7 +262,7 @@ class SagaExecutor:
             # A rollback may have become due meanwhile.
             if not self.stopping and step.record.compensation is CompensationStatus.NONE:
                 step.undo.schedule()
-                await uninterrupted(undo_step(self._ledger, step))
+                await uninterrupted(undo_step(self._saga, step))
 
     async def wait_for_undos(self) -> None:
         """Wait until no ``discard`` is under way."""
@@ -283,14 +283,14 @@ class SagaExecutor:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
 
-        if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)):
+        if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._saga)):
             # ``check_open`` raises this.
-            self._ledger.fail(conflict)
+            self._saga.fail(conflict)
         self.check_open()
         await self._send_queued()
         # A provider may have taken back an earlier result meanwhile.
         self.check_open()
-        self._ledger.enter(SagaState.COMMITTED)
+        self._saga.enter(SagaState.COMMITTED)
         await self._close()
         return self.report()
 
@@ -307,7 +307,7 @@ class SagaExecutor:
                 continue
             await uninterrupted(self._start_task(step))
             if step.forward.failure is not None:
-                raise self._ledger.fail(step.forward.failure)
+                raise self._saga.fail(step.forward.failure)
 
     async def rollback(self, cause: RollbackCause) -> SagaReport:
         """Stop all running steps and undo every effect in strict reverse order of start; no cancel interrupts it.
@@ -316,7 +316,7 @@ class SagaExecutor:
         rollback that is under way, and a committed saga stays as it is.
         """
         if self._rollback is None and self.state is SagaState.OPEN:
-            self._ledger.fail(cause)
+            self._saga.fail(cause)
             # A task of its own, so that cancelling the caller can't leave it half done.
             self._rollback = asyncio.create_task(self._roll_back_and_close(), name=f"{self.id}:rollback")
         if self._rollback is not None:
@@ -325,13 +325,13 @@ class SagaExecutor:
 
     def require_four_eyes(self) -> None:
         """Store in the saga's record that a job which revokes it needs the confirmation of a second person."""
-        self._ledger.four_eyes = True
+        self._saga.four_eyes = True
 
     def report(self) -> SagaReport:
         """Build a report of the saga's current state and steps."""
         if self._report_of_later_segment is not None:
             return self._report_of_later_segment
-        cause = None if self._rollback is None else self._ledger.failure
+        cause = None if self._rollback is None else self._saga.failure
         # In a saga that is open or has committed, an effect is intended, unless its undo has run.
         has_residuals = self.state is not SagaState.OPEN and self.state not in LASTING
         unintended = self.steps if has_residuals else [step for step in self.steps if step.stays_unclear]
@@ -341,7 +341,7 @@ class SagaExecutor:
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             pending=self.pending,
-            lock_waits=self._ledger.locks.waits,
+            lock_waits=self._saga.locks.waits,
             steps=tuple(step.report() for step in self.steps if not step.record.is_pause),
             replacements=self._replacements,
             residuals=residuals_of(unintended),
@@ -363,19 +363,19 @@ class SagaExecutor:
     def check_served(self, tool: ToolSpec) -> None:
         """Fail the saga, and raise ``SagaFailed``, if its worker does not serve a tool."""
         if (why := why_not_served(tool)) is not None:
-            raise self._ledger.fail(RollbackCause(kind=CauseKind.INVALID, message=why))
+            raise self._saga.fail(RollbackCause(kind=CauseKind.INVALID, message=why))
 
     def check_open(self) -> None:
         """Raise ``SagaFailed`` if the saga takes no further steps."""
         if self.state is not SagaState.OPEN:
             closed = RollbackCause(kind=CauseKind.ABORTED, message=f"the saga is already {self.state}")
-            raise SagaFailed(self._ledger.failure or closed)
+            raise SagaFailed(self._saga.failure or closed)
         cancelled = self.cancel_cause()
         # After the pivot nothing can be undone, so a cancel comes too late.
-        if cancelled is not None and not self._ledger.pivoted:
-            self._ledger.fail(cancelled)
-        if self._ledger.failure is not None:
-            raise SagaFailed(self._ledger.failure)
+        if cancelled is not None and not self._saga.pivoted:
+            self._saga.fail(cancelled)
+        if self._saga.failure is not None:
+            raise SagaFailed(self._saga.failure)
 
     async def _roll_back_and_close(self) -> None:
         await self.wait_for_undos()
@@ -384,21 +384,21 @@ class SagaExecutor:
             await self._close()
             return
         self._report_of_later_segment = report
-        self._ledger.publish(report.state)
+        self._saga.publish(report.state)
         residuals = {residual.step_no for residual in report.residuals}
         if report.state is not SagaState.COMPENSATING:
-            self._ledger.locks.release(step for step in self.steps if step.no not in residuals)
-        await self._ledger.locks.flush()
+            self._saga.locks.release(step for step in self.steps if step.no not in residuals)
+        await self._saga.locks.flush()
 
     async def _undo_unless_taken_over(self) -> SagaReport | None:
         """Undo what can be undone now, and hand the rest over. If a later segment has the saga, return its report."""
         if report := await self._taken_over("undos"):
             return report
-        await roll_back(self._ledger, self._keeps_calls)
+        await roll_back(self._saga, self._keeps_calls)
         if report := await self._taken_over("handover"):
             return report
         is_unfinished = self.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-        return await hand_over(self._ledger) if is_unfinished else None
+        return await hand_over(self._saga) if is_unfinished else None
 
     async def _taken_over(self, point: str) -> SagaReport | None:
         """A reset may go back to any point of a saga that has later segments by now."""
@@ -409,8 +409,8 @@ class SagaExecutor:
 
     async def _close(self) -> None:
         """Release the saga's locks, and write its audit entries and its record."""
-        self._ledger.release_finished()
+        self._saga.release_finished()
         # A step that never ran, such as one whose approval was refused, has no entry for its outcome yet.
         for step in self.steps:
             self.journal.record_outcome(step)
-        await self._ledger.seal(self.report())
+        await self._saga.seal(self.report())

@@ -35,7 +35,7 @@ from countermand.saga.execution.activity_scheduling import (
     inner_verdicts_of,
 )
 from countermand.saga.execution.attempt_faults import SENT_EARLIER, AttemptFault, fault_of
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.recovery_rules import ProbeFinding, RecoveryAction, RecoveryEvidence, decide
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
@@ -82,12 +82,12 @@ _FINDINGS = {
 class ForwardRecovery:
     """Makes the attempts at one call, until its step has an outcome or is pending at its provider."""
 
-    def __init__(self, ledger: SagaLedger, step: SagaStep) -> None:
-        self._ledger = ledger
+    def __init__(self, saga: LiveSaga, step: SagaStep) -> None:
+        self._saga = saga
         self._step = step
         self._tool = step.tool
-        self._timeout = ledger.options.recovery_time
-        self._max_attempts = step.tool.max_attempts or ledger.options.max_attempts
+        self._timeout = saga.options.recovery_time
+        self._max_attempts = step.tool.max_attempts or saga.options.max_attempts
 
         self._attempts = 0
         # Those that found their caller gone have sent nothing, and don't count against ``max_attempts``.
@@ -179,10 +179,10 @@ class ForwardRecovery:
         """Log the verdicts on an attempt's inner calls. One that was refused fails the saga."""
         for verdict in verdicts:
             ruling = "refused" if verdict.refusal else "allowed"
-            self._ledger.journal.record_verdict(verdict.tool, verdict.args, rule=verdict.rule, verdict=ruling)
+            self._saga.journal.record_verdict(verdict.tool, verdict.args, rule=verdict.rule, verdict=ruling)
             if verdict.refusal:
                 message = f"ToolDeclarationError: {verdict.refusal}"
-                self._ledger.fail(RollbackCause(kind=CauseKind.INVALID, step_no=self._step.no, message=message))
+                self._saga.fail(RollbackCause(kind=CauseKind.INVALID, step_no=self._step.no, message=message))
 
     async def _send(self) -> StepOutput:
         """Send the call. Send it again if its activity only reserved a rate slot."""
@@ -330,8 +330,8 @@ class ForwardRecovery:
         step.forward.record_partial_effect()
         self._has_undone_part = True
         try:
-            await undo_step(self._ledger, step)
-            await await_undo(self._ledger, step)
+            await undo_step(self._saga, step)
+            await await_undo(self._saga, step)
             # A late copy of the undo would remove the effect of the resend.
             return step.record.compensation is not CompensationStatus.FAILED and step.record.undo_lands_until is None
         finally:
@@ -410,7 +410,7 @@ class ForwardRecovery:
         # A caller that polls sends its call again once that is no longer shown as pending.
         step.forward.clear_recovery()
         within = (
-            self._ledger.options.heal_for if self._is_in_background else max(step.client_options.lease, self._timeout)
+            self._saga.options.heal_for if self._is_in_background else max(step.client_options.lease, self._timeout)
         )
 
         def is_over() -> bool:
@@ -482,7 +482,7 @@ class ForwardRecovery:
     def _continues_in_background(self) -> bool:
         """Whether giving up would need an operator, since the saga can't roll back, and the run can finish later."""
         step = self._step
-        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.record.stray_attempt)
+        is_past_pivot = self._saga.pivoted or (step.irreversible and step.record.stray_attempt)
         is_enabled = (
             bool(self._timeout) and step.client_options.can_finish_later and not step.scheduling.stopped_by_rollback
         )
@@ -503,7 +503,7 @@ class ForwardRecovery:
         if step.irreversible and step.record.stray_attempt and self._tool.repeatable:
             # Its outcome decides whether the saga may roll back, and a retry is the surest way to learn that.
             return step.scheduling.stopped_by_rollback and step.client.orphaned
-        is_cancelled = step.irreversible and self._ledger.is_cancelled_before_pivot
+        is_cancelled = step.irreversible and self._saga.is_cancelled_before_pivot
         return step.scheduling.stopped_by_rollback or is_cancelled
 
     # The result for an undo.
@@ -512,7 +512,7 @@ class ForwardRecovery:
         """Whether a keyed call has failed only because its run has stopped, and its undo lacks the result."""
         step = self._step
         tool = self._tool
-        if not tool.idempotent or tool.undo is None or tool.is_restorable or tool.undoes_by_key or self._ledger.pivoted:
+        if not tool.idempotent or tool.undo is None or tool.is_restorable or tool.undoes_by_key or self._saga.pivoted:
             return False
         # A call that its provider has accepted as pending has had its answer.
         is_unanswered = step.outcome is CallOutcome.UNKNOWN and step.call.reference is None

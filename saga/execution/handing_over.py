@@ -12,7 +12,7 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.history.load import current_report, read_ledger
 from countermand.saga.history.segments import locate
@@ -33,21 +33,21 @@ class LaterSegments(FrozenModel):
     next_no: int = 1
 
 
-async def hand_over(ledger: SagaLedger) -> SagaReport | None:
+async def hand_over(saga: LiveSaga) -> SagaReport | None:
     """Start the next segment with the unfinished undos, so that the saga's caller need not wait for them.
 
     Returns the saga's report if another party has started a segment first.
     """
-    keeps_calls = ledger.failure is not None and ledger.failure.kept
+    keeps_calls = saga.failure is not None and saga.failure.kept
     handover = Handover(
-        saga_id=ledger.saga_id,
-        cause=ledger.failure,
+        saga_id=saga.saga_id,
+        cause=saga.failure,
         # A duplicate step only has the result of an earlier call (``once_per``). In its recorded form it would look
         # like that call itself, and be undone.
-        steps=slim(step.recorded() for step in ledger.steps if not step.once_per.is_duplicate),
-        final_state=SagaState.KEPT if keeps_calls else ledger.state_once_undone,
-        started=ledger.started,
-        options=ledger.options,
+        steps=slim(step.recorded() for step in saga.steps if not step.once_per.is_duplicate),
+        final_state=SagaState.KEPT if keeps_calls else saga.state_once_undone,
+        started=saga.started,
+        options=saga.options,
     )
     later = LaterSegments(next_no=next_segment().no)
     while later.report is None:
@@ -55,7 +55,7 @@ async def hand_over(ledger: SagaLedger) -> SagaReport | None:
         workflow_id = str(next_segment()._replace(no=later.next_no))
         if not workflow.patched("segments"):
             kind = "ResidualsWorkflow"
-            workflow_id = f"residuals/{ledger.saga_id}"
+            workflow_id = f"residuals/{saga.saga_id}"
         with suppress(WorkflowAlreadyStartedError):
             await workflow.start_child_workflow(
                 kind,

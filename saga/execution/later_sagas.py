@@ -28,7 +28,7 @@ from temporalio.client import Client
 
 from countermand.saga.execution.open_sagas import open_steps_that_may_use
 from countermand.saga.execution.results import recorded_args
-from countermand.saga.execution.undo_verification import finds_effect
+from countermand.saga.execution.undo_verification import Seen, finds_effect
 from countermand.saga.execution.unnamed import check_same_folder
 from countermand.saga.history.load import all_steps
 from countermand.saga.history.runs import ClosedSaga, read_closed
@@ -212,7 +212,7 @@ async def _is_undone_by_hand(step: RecordedStep) -> bool:
             if pipeline := pipeline_limiting(tool):
                 await pipeline.wait_for_rate_slot(tool)
             call = step.call.model_copy(update={"snapshot": step.snapshot})
-            return await finds_effect(tool, call, recorded_args(tool, step.args)) is False
+            return await finds_effect(tool, call, recorded_args(tool, step.args)) is Seen.ABSENT
     return False
 
 

@@ -1,6 +1,6 @@
 """Resets: an operator rewinds a workflow, and it continues as another run of the same id.
 
-A reset rewinds the saga's ledger, but not its effects. So the new run makes no call. Say the first run booked a hotel
+A reset rewinds the saga's steps, but not its effects. So the new run makes no call. Say the first run booked a hotel
 as step 2, and is reset to just after step 1:
 
 - If the new run asks for the same hotel as step 2, it gets the recorded outcome, and may commit.
@@ -16,7 +16,7 @@ from datetime import timedelta
 from temporalio import activity, workflow
 
 from countermand.saga.execution.activity_context import heartbeats
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.size_limits import same_call, slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.load import load
@@ -42,25 +42,25 @@ def first_reached_after_reset(point: str) -> bool:
     return recorded_flag(f"reset: {point}", value=was_reset)
 
 
-async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> RollbackCause | None:
+async def reset_conflict(saga: LiveSaga, *, before: int | None = None) -> RollbackCause | None:
     """Return why a saga that was reset conflicts with its earlier runs; None if it can continue.
 
     An earlier run may have begun to undo a step that this run counts as done, or is about to call. And where this run
-    decided differently (a model is asked again), an earlier run's effect is missing from its ledger. Either way only a
+    decided differently (a model is asked again), an earlier run's effect is missing from its steps. Either way only a
     rollback is left.
 
     Args:
-        ledger: The ledger of this run.
+        saga: The saga in this run.
         before: The number of the step that is about to run; None if all steps count. If an earlier run made the same
             call, that may still land, so this also marks the step as having an unanswered attempt.
     """
-    recorded = await _steps_recorded_by_all_runs(ledger.saga_id)
+    recorded = await _steps_recorded_by_all_runs(saga.saga_id)
     undone = {step.no for step in recorded if step.record.compensation is not CompensationStatus.NONE}
 
-    relied_on = ledger.steps
+    relied_on = saga.steps
     if before is not None:
-        relied_on = ledger.steps[: before - 1]
-        next_step = ledger.steps[before - 1]
+        relied_on = saga.steps[: before - 1]
+        next_step = saga.steps[before - 1]
         if next_step.no in undone:
             return _conflict(next_step, "undone before the workflow was reset")
         if any(earlier.may_be_in_effect and same_call(earlier, next_step) for earlier in recorded):
@@ -74,24 +74,24 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
         if counts_as_done and step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
 
-    for step in _missing(recorded, ledger):
+    for step in _missing(recorded, saga):
         may_yet_be_repeated = before is not None and step.no > before
         if not may_yet_be_repeated:
             return _conflict(step, "done before the workflow was reset, and not decided again")
     return None
 
 
-async def recall_call(ledger: SagaLedger, step: SagaStep, point: str) -> bool:
+async def recall_call(saga: LiveSaga, step: SagaStep, point: str) -> bool:
     """In a run that a reset has created, give a call its outcome from the earlier runs. Returns False in any other.
 
     A call that those runs have not made, or whose result they have not got, fails.
     """
     if not first_reached_after_reset(f"{point} of call {step.no}"):
         return False
-    recorded = await uninterrupted(_steps_recorded_by_all_runs(ledger.saga_id))
+    recorded = await uninterrupted(_steps_recorded_by_all_runs(saga.saga_id))
     earlier = next((other for other in recorded if same_call(other, step)), None)
     if earlier is None:
-        ledger.fail(step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, NOT_RUN_AFTER_RESET))
+        saga.fail(step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, NOT_RUN_AFTER_RESET))
         return True
 
     has_result = earlier.outcome is CallOutcome.DONE and earlier.record.result is not None
@@ -107,9 +107,9 @@ async def recall_call(ledger: SagaLedger, step: SagaStep, point: str) -> bool:
     return True
 
 
-async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:
-    """The steps of earlier runs that may be in effect and are missing from this run's ledger."""
-    return _missing(await _steps_recorded_by_all_runs(ledger.saga_id), ledger)
+async def orphaned_steps(saga: LiveSaga) -> list[SagaStep]:
+    """The steps of earlier runs that may be in effect and that this run lacks."""
+    return _missing(await _steps_recorded_by_all_runs(saga.saga_id), saga)
 
 
 async def recall_unanswered_undo(step: SagaStep) -> None:
@@ -174,10 +174,10 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[SagaStep]:
     return [SagaStep.of(step.changed(undo_no=None, is_settled=False), served_tools()) for step in recorded]
 
 
-def _missing(recorded: list[SagaStep], ledger: SagaLedger) -> list[SagaStep]:
-    """The recorded steps that may be in effect and that this run's ledger lacks."""
+def _missing(recorded: list[SagaStep], saga: LiveSaga) -> list[SagaStep]:
+    """The recorded steps that may be in effect and that this run lacks."""
     # A step that was refused in this run does not account for the same call of an earlier run, which may have landed.
-    own = [step for step in ledger.steps if step.outcome is not CallOutcome.REFUSED]
+    own = [step for step in saga.steps if step.outcome is not CallOutcome.REFUSED]
     in_effect = [step for step in recorded if not step.leaves_no_effect]
 
     def is_repeated(step: SagaStep) -> bool:

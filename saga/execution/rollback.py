@@ -20,7 +20,7 @@ from temporalio import workflow
 
 from countermand.saga.execution.activity_scheduling import call_probe
 from countermand.saga.execution.forward_recovery import record_probe
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
 from countermand.saga.execution.same_object import steps_on_object_of
 from countermand.saga.execution.step import SagaStep
@@ -32,38 +32,38 @@ from countermand.saga.model.reports import UNDONE, CompensationStatus, SagaState
 from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 
-async def roll_back(ledger: SagaLedger, keeps_calls: Callable[[], bool]) -> None:
+async def roll_back(saga: LiveSaga, keeps_calls: Callable[[], bool]) -> None:
     """Undo a saga, unless it ``keeps_calls``. Past its pivot, where nothing may be undone, it needs attention."""
-    await _find_outcomes(ledger)
+    await _find_outcomes(saga)
     # Only now, because a call that was running may have completed a group of ``all_or_none``.
     if keeps_calls():
-        await _keep_finished(ledger)
+        await _keep_finished(saga)
     else:
-        await _undo_unless_pivoted(ledger)
+        await _undo_unless_pivoted(saga)
 
 
-async def _keep_finished(ledger: SagaLedger) -> None:
+async def _keep_finished(saga: LiveSaga) -> None:
     """End a saga whose finished calls stay in effect. Any other call is undone, or becomes a residual.
 
     Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
     ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
     """
-    finished = _finished_steps(ledger.steps)
-    has_effects = ledger.continues_kept or bool(finished)
-    if ledger.failure is None or not has_effects:
+    finished = _finished_steps(saga.steps)
+    has_effects = saga.continues_kept or bool(finished)
+    if saga.failure is None or not has_effects:
         # There is nothing to keep, so this is an ordinary rollback.
-        await _undo_unless_pivoted(ledger)
+        await _undo_unless_pivoted(saga)
         return
 
-    ledger.keep(finished, ledger.failure)
-    for step in ledger.steps:
-        if step.is_residual and step.irreversible and _awaits_probe(step, ledger):
+    saga.keep(finished, saga.failure)
+    for step in saga.steps:
+        if step.is_residual and step.irreversible and _awaits_probe(step, saga):
             # For an irreversible step, this means that ``probe_pivot`` has yet to find its outcome.
             step.undo.schedule()
 
-    await undo_in_reverse(ledger)
-    state = rollback_state(ledger.steps, revoked=False)
-    ledger.enter(SagaState.KEPT if state in UNDONE else state)
+    await undo_in_reverse(saga)
+    state = rollback_state(saga.steps, revoked=False)
+    saga.enter(SagaState.KEPT if state in UNDONE else state)
 
 
 def _finished_steps(steps: Sequence[SagaStep]) -> list[SagaStep]:
@@ -72,19 +72,19 @@ def _finished_steps(steps: Sequence[SagaStep]) -> list[SagaStep]:
     return [step for step in finished if not step.is_reservation or any(map(step.covers, finished))]
 
 
-async def _find_outcomes(ledger: SagaLedger) -> None:
+async def _find_outcomes(saga: LiveSaga) -> None:
     """Stop the running steps, and probe the irreversible steps, whose outcomes decide whether anything is undone.
 
-    This also adds the orphans to the ledger: steps of the runs before a reset that this run has not repeated.
+    This also adds the orphans to the saga: steps of the runs before a reset that this run has not repeated.
     """
-    await stop_steps(ledger.steps)
+    await stop_steps(saga.steps)
 
     orphans: list[SagaStep] = []
     if first_reached_after_reset("rollback"):
-        orphans = await orphaned_steps(ledger)
-    ledger.add_orphans(orphans)
+        orphans = await orphaned_steps(saga)
+    saga.add_orphans(orphans)
 
-    for step in ledger.steps:
+    for step in saga.steps:
         if not step.irreversible or step.outcome is not CallOutcome.UNKNOWN:
             continue
         # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
@@ -106,30 +106,30 @@ async def _probe_while_it_may_lag(step: SagaStep) -> ProbeOutput:
     return probed
 
 
-async def _undo_unless_pivoted(ledger: SagaLedger) -> None:
+async def _undo_unless_pivoted(saga: LiveSaga) -> None:
     """Undo all steps if the saga is before its pivot. Otherwise undo nothing, and only choose the saga's state."""
-    if not ledger.pivoted:
-        await undo_all_steps(ledger)
+    if not saga.pivoted:
+        await undo_all_steps(saga)
         return
 
-    in_effect = [step for step in ledger.steps if step.may_be_in_effect]
+    in_effect = [step for step in saga.steps if step.may_be_in_effect]
     pivots = [step for step in in_effect if step.irreversible]
-    if all(_awaits_probe(pivot, ledger) for pivot in pivots):
+    if all(_awaits_probe(pivot, saga) for pivot in pivots):
         # No irreversible call is known to have landed. ``probe_pivot`` finds out whether these undos may run.
         for step in in_effect:
             if step.record.compensation is not CompensationStatus.UNCLEAR:
                 step.undo.schedule()
-        ledger.enter(SagaState.COMPENSATING)
+        saga.enter(SagaState.COMPENSATING)
         return
 
     for pivot in pivots:
         if pivot.record.watched_since:
             # Nothing is undone either way. But the watch continues, so no operator has to find out whether it landed.
             pivot.undo.schedule()
-    ledger.enter(SagaState.NEEDS_ATTENTION)
+    saga.enter(SagaState.NEEDS_ATTENTION)
 
 
-def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
+def _awaits_probe(step: SagaStep, saga: LiveSaga) -> bool:
     """Whether a later probe can still tell a call's outcome.
 
     This is never true of a call that its provider has accepted as pending. That call may finish at any time, so "not
@@ -140,26 +140,26 @@ def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
         return False
     is_watched = step.record.watched_since is not None
     # A probe that could not reach its provider is retried in the background, for the duration ``heal_for``.
-    is_probe_retried = step.forward.probe_unavailable and bool(ledger.options.heal_for)
+    is_probe_retried = step.forward.probe_unavailable and bool(saga.options.heal_for)
     return is_watched or is_probe_retried
 
 
-async def undo_all_steps(ledger: SagaLedger) -> None:
+async def undo_all_steps(saga: LiveSaga) -> None:
     """Undo every step that can be undone, whether or not the saga is past its pivot."""
-    ledger.enter(SagaState.COMPENSATING)
-    await undo_in_reverse(ledger)
+    saga.enter(SagaState.COMPENSATING)
+    await undo_in_reverse(saga)
     # Past the pivot, only a revocation gets here.
-    state = rollback_state(ledger.steps, revoked=ledger.pivoted)
+    state = rollback_state(saga.steps, revoked=saga.pivoted)
     if state is SagaState.COMPENSATED:
-        state = ledger.state_once_undone
+        state = saga.state_once_undone
     # A saga that is still compensating must not enter that state again, which would publish it a second time.
-    if state is not ledger.state:
-        ledger.enter(state)
+    if state is not saga.state:
+        saga.enter(state)
 
 
-async def undo_in_reverse(ledger: SagaLedger) -> None:
+async def undo_in_reverse(saga: LiveSaga) -> None:
     """Stop and undo the steps, the last one first. Undos behind a failing undo stay pending."""
-    steps = [*ledger.steps]
+    steps = [*saga.steps]
     await stop_steps(steps)
     # Their calls leave the outbox, so that no later commit makes them.
     for step in steps:
@@ -184,9 +184,9 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
         if is_blocked or step.undo.holds_saga:
             unfinished.append(step)
             continue
-        await undo_step(ledger, step)
+        await undo_step(saga, step)
         if step.tool.lands_at_once:
-            await recheck_inline(ledger, step)
+            await recheck_inline(saga, step)
         if step.is_retried and step in reservations:
             # The other releases stay pending, and run in the background like this one.
             return

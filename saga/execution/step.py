@@ -1,4 +1,4 @@
-"""A step: one tool call of a saga, and its row in the ledger.
+"""A step: one tool call of a saga, while its workflow runs.
 
 A step's record has the ``outcome`` of its call, and the ``compensation``. Most of this module derives from these
 whether the call can still be in effect. That is hard only after an unanswered attempt::

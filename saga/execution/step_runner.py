@@ -24,7 +24,7 @@ from temporalio import workflow
 from countermand.saga.execution.activity_scheduling import call_probe, call_read
 from countermand.saga.execution.attribution import confirm_effect, take_baseline
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.open_sagas import publish_used_ids
 from countermand.saga.execution.resets import first_reached_after_reset, recall_call, reset_conflict
 from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
@@ -45,24 +45,24 @@ PARALLEL_FAILED = "not run, because a parallel step was not done"
 class StepRunner:
     """Runs the steps of one saga; each in a separate task."""
 
-    def __init__(self, ledger: SagaLedger) -> None:
-        self._ledger = ledger
+    def __init__(self, saga: LiveSaga) -> None:
+        self._saga = saga
         self._in_flight = InFlightBytesLimiter()
         # The steps whose turn at their locks has begun, and has not ended.
         self._at_locks: list[SagaStep] = []
 
     async def run(self, step: SagaStep) -> None:
-        """Run a step to its outcome. Never raises: the outcome is in the ledger."""
+        """Run a step to its outcome. Never raises: the step has the outcome."""
         has_turn = await self._wait_for_turn(step)
         if has_turn and await self._may_run(step):
             publish_used_ids(step)
             await self._call(step)
         self._at_locks = [other for other in self._at_locks if other is not step]
-        self._ledger.journal.record_outcome(step)
+        self._saga.journal.record_outcome(step)
         # Until this saga has a record, only the lock keeps a payment that it relies on from being revoked.
         if step.leaves_no_effect and not step.reuses_payment:
-            self._ledger.locks.release([step])
-            self._ledger.locks.release_probe_lock(step)
+            self._saga.locks.release([step])
+            self._saga.locks.release_probe_lock(step)
 
     async def _wait_for_turn(self, step: SagaStep) -> bool:
         """Wait for a step's locks and, if it is irreversible, for parallel steps. Return whether it may continue."""
@@ -79,7 +79,7 @@ class StepRunner:
         If one of them failed after the irreversible call, the saga could no longer be rolled back.
         """
         siblings: dict[SagaStep, asyncio.Task[None]] = {}
-        for other in self._ledger.steps:
+        for other in self._saga.steps:
             # Of two irreversible steps, only the later waits for the earlier. No step waits for itself.
             is_behind_step = other.irreversible and other.no >= step.no
             if other.scheduling.task is not None and not other.scheduling.task.done() and not is_behind_step:
@@ -88,7 +88,7 @@ class StepRunner:
         for task in siblings.values():
             await task
         all_done = all(sibling.outcome is CallOutcome.DONE for sibling in siblings)
-        return all_done and self._ledger.failure is None and not step.scheduling.stopped_by_rollback
+        return all_done and self._saga.failure is None and not step.scheduling.stopped_by_rollback
 
     async def _lock(self, step: SagaStep) -> bool:
         """Take a step's locks, and return whether it may run. With ``once_per``, it may get an earlier result."""
@@ -99,21 +99,21 @@ class StepRunner:
         with step.scheduling.awaiting_locks():
             try:
                 await self._take_turn_at_locks(step)
-                await self._ledger.locks.acquire(
-                    [step], self._ledger.options.lock_timeout, used=step.client_options.waited_for_locks
+                await self._saga.locks.acquire(
+                    [step], self._saga.options.lock_timeout, used=step.client_options.waited_for_locks
                 )
                 if step.once_per.action:
-                    await claim_or_repeat(step, self._ledger.steps, self._ledger.options.recovery_time)
+                    await claim_or_repeat(step, self._saga.steps, self._saga.options.recovery_time)
                 if step.tool.probes_by_values and step.outcome is None and too_large(step) is None:
-                    await take_baseline(self._ledger, step)
+                    await take_baseline(self._saga, step)
             except ToolRefused as refusal:
                 step.refuse(str(refusal))
             except asyncio.CancelledError:
                 step.cancel_before_call()
             else:
                 # The saga may have failed, or may have been cancelled, while the step waited.
-                is_stopped = step.scheduling.is_stopped or self._ledger.is_cancelled_before_pivot
-                if is_stopped or self._ledger.failure is not None:
+                is_stopped = step.scheduling.is_stopped or self._saga.is_cancelled_before_pivot
+                if is_stopped or self._saga.failure is not None:
                     step.cancel_before_call()
         return step.outcome is None
 
@@ -123,7 +123,7 @@ class StepRunner:
         A turn includes the step's recovery, and its undo if it fails alone. Steps go in order, except that an
         irreversible one first waits for its siblings, which may include ``step``.
         """
-        earlier = self._ledger.steps[: step.no - 1]
+        earlier = self._saga.steps[: step.no - 1]
         ahead = [other for other in earlier if other.scheduling.task and not other.irreversible]
         locks = set(step.call.locks)
 
@@ -138,13 +138,13 @@ class StepRunner:
 
     async def _may_run(self, step: SagaStep) -> bool:
         """Make the last checks, and wait for room to send the call. On failure, record why and return False."""
-        if step.irreversible and self._ledger.is_cancelled_before_pivot:
+        if step.irreversible and self._saga.is_cancelled_before_pivot:
             step.cancel_before_call()
             return False
         if first_reached_after_reset(f"step {step.no}"):
-            conflict = await reset_conflict(self._ledger, before=step.no)
+            conflict = await reset_conflict(self._saga, before=step.no)
             if conflict is not None:
-                self._ledger.fail(conflict)
+                self._saga.fail(conflict)
                 why = "not run, because this run differs from the one before the reset"
                 step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, why)
                 return False
@@ -155,7 +155,7 @@ class StepRunner:
         try:
             # If an attempt is unanswered, this call was sent before a reset, and the read could see its write.
             if step.tool.is_restorable and not step.record.stray_attempt:
-                await _take_snapshot(step, self._ledger.options.recovery_time)
+                await _take_snapshot(step, self._saga.options.recovery_time)
             await self._in_flight.acquire(step)
         except ToolRefused as refusal:
             step.refuse(str(refusal))
@@ -171,18 +171,18 @@ class StepRunner:
             step.fail(CallOutcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it ran")
         except Exception as error:  # noqa: BLE001 - a bug must fail the saga, not retry the workflow task forever
             cause = step.fail(CallOutcome.UNKNOWN, CauseKind.BUG, f"{type(error).__name__}: {error}")
-            self._ledger.fail(cause)
+            self._saga.fail(cause)
         finally:
             step.client.end_call()
             self._in_flight.release(step)
 
     async def _call_forward(self, step: SagaStep) -> None:
         """Make the call, find out its outcome, and decide what a failure means for the saga."""
-        if not await recall_call(self._ledger, step, "start"):
-            await ForwardRecovery(self._ledger, step).run()
+        if not await recall_call(self._saga, step, "start"):
+            await ForwardRecovery(self._saga, step).run()
             if step.forward.failure is not None:
                 # If the workflow was reset to a task during the call, the new run's activity has refused it.
-                await recall_call(self._ledger, step, "end")
+                await recall_call(self._saga, step, "end")
         # Only ``AtLeastPartlyDone`` produces this kind of failure.
         if step.record.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
             await self._undo_known_part(step, step.forward.failure)
@@ -195,7 +195,7 @@ class StepRunner:
         has_succeeded = step.outcome is CallOutcome.DONE or step.call.for_undo
         if has_succeeded and step.record.result is not None:
             is_visible = await confirm_effect(step, step.record.result)
-            self._ledger.locks.release_probe_lock(step, is_visible=is_visible)
+            self._saga.locks.release_probe_lock(step, is_visible=is_visible)
 
         # The rollback that has stopped a step also undoes it.
         if step.forward.failure and not step.scheduling.stopped_by_rollback:
@@ -211,7 +211,7 @@ class StepRunner:
         needs_result = step.tool.undo is not None and not step.tool.undoes_by_key
         try:
             if needs_result and step.record.result is not None and not step.scheduling.stopped_by_rollback:
-                await undo_step(self._ledger, step)
+                await undo_step(self._saga, step)
                 is_removed = step.was_undone and workflow.patched("a removed part is reported")
                 step.undo.record_removed_part(is_removed=is_removed)
         finally:
@@ -228,22 +228,22 @@ class StepRunner:
         """Fail the saga for a failed step, unless the call was refused or is allowed to fail, and leaves no effect."""
         # A refusal is returned to the caller, who may choose differently: the saga continues.
         if step.tool.fails_saga and failure.kind is not CauseKind.REFUSED:
-            self._ledger.fail(failure)
+            self._saga.fail(failure)
             return
 
         # The saga can continue only without this call's effect, so a call that may have had one is undone now.
         if step.outcome is CallOutcome.UNKNOWN and step.tool.undo is not None:
-            await undo_step(self._ledger, step)
-            await await_undo(self._ledger, step)
+            await undo_step(self._saga, step)
+            await await_undo(self._saga, step)
             if not step.scheduling.stopped_by_rollback:
-                await recheck_inline(self._ledger, step)
+                await recheck_inline(self._saga, step)
 
         # A step still awaits a recheck if its late request could take longer than a caller should wait. If a rollback
         # stopped the step meanwhile, the rollback runs the rechecks.
         is_left_unchecked = step.awaits_recheck and not step.scheduling.stopped_by_rollback
         is_not_undone = step.outcome is CallOutcome.UNKNOWN and step.may_be_in_effect
         if is_left_unchecked or is_not_undone:
-            self._ledger.fail(failure)
+            self._saga.fail(failure)
 
 
 async def _take_snapshot(step: SagaStep, recovery_timeout: timedelta) -> None:

@@ -26,7 +26,7 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_scheduling import call_probe, call_undo, call_undoable
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.resets import recall_unanswered_undo
 from countermand.saga.execution.step import SagaStep
@@ -49,7 +49,7 @@ The worker judges a first attempt differently: no earlier attempt can explain wh
 
 
 async def undo_step(
-    ledger: SagaLedger,
+    saga: LiveSaga,
     step: SagaStep,
     *,
     in_background: bool = False,
@@ -59,20 +59,20 @@ async def undo_step(
     """Run a step's undo and record the outcome. An undo that fails stays pending if it can still be retried.
 
     Args:
-        ledger: The ledger of the step's saga.
+        saga: The step's saga.
         step: The step to undo.
         in_background: Whether no caller waits. This then waits until the next attempt is due, and makes only that.
         actor: Who requested the undo, for the audit log.
         overwrites: Whether an operator has decided that the undo overwrites the step's conflict.
     """
     key = step.undo_key
-    attempt = await _next_attempt(ledger, step, in_background=in_background)
+    attempt = await _next_attempt(saga, step, in_background=in_background)
 
     if step.polling is not None and step.polling.received is not None:
         # A webhook or an operator has reported how the pending undo has ended, so no activity is needed.
         completion = step.polling.received.completion
         _record_completion(step, completion)
-        _finish_attempt(ledger, step, f"operator:{completion.by}")
+        _finish_attempt(saga, step, f"operator:{completion.by}")
         return
 
     overwrite = step.record.conflict.fingerprint if overwrites and step.record.conflict else None
@@ -82,19 +82,19 @@ async def undo_step(
         return
     step.undo.start_attempt()
 
-    heal_for = ledger.options.heal_for
+    heal_for = saga.options.heal_for
     try:
         # A caller is not kept waiting for another saga's lock. That wait is left to the attempts in the background.
-        await _lock_again(ledger, step, within=heal_for if in_background else timedelta())
-        if not await _look_ahead(ledger, step, is_single_attempt=attempt is not None):
+        await _lock_again(saga, step, within=heal_for if in_background else timedelta())
+        if not await _look_ahead(saga, step, is_single_attempt=attempt is not None):
             step.undo.stop_retries()
             return
         if step.record.undo_no is None:
-            step.undo.assign_number(1 + max(other.record.undo_no or 0 for other in ledger.steps))
-        _share_liveness(ledger, step)
+            step.undo.assign_number(1 + max(other.record.undo_no or 0 for other in saga.steps))
+        _share_liveness(saga, step)
         await _find_result(step)
         undone = await call_undo(
-            step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite, is_reported=is_reported
+            step, attempt=attempt, spent=_is_spent(step, saga), overwrite=overwrite, is_reported=is_reported
         )
     except ToolBusy as busy:
         _record_busy(step, busy, in_background=in_background, may_retry=bool(heal_for))
@@ -104,19 +104,19 @@ async def undo_step(
     else:
         await recall_unanswered_undo(step)
         _record_response(step, undone)
-    _finish_attempt(ledger, step, actor)
+    _finish_attempt(saga, step, actor)
 
     if not step.leaves_no_effect:
-        _expire_answers(ledger)
+        _expire_answers(saga)
 
 
-def _expire_answers(ledger: SagaLedger) -> None:
+def _expire_answers(saga: LiveSaga) -> None:
     """Have all steps asked again, since an order may ship while the saga waits."""
-    for step in ledger.steps:
+    for step in saga.steps:
         step.undo.ask_again()
 
 
-async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: bool) -> bool:
+async def _look_ahead(saga: LiveSaga, step: SagaStep, *, is_single_attempt: bool) -> bool:
     """Ask the steps that are still to be undone, and return whether this step's undo may run.
 
     Raises:
@@ -124,13 +124,13 @@ async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: 
     """
     if step.polling is not None or step.record.check is not None:
         return True
-    ahead = [step] if is_unordered(step) else ledger.steps[::-1]
+    ahead = [step] if is_unordered(step) else saga.steps[::-1]
     for other in ahead:
         if other.must_be_asked:
-            _share_liveness(ledger, other)
+            _share_liveness(saga, other)
             await _ask(other, is_single_attempt=is_single_attempt)
         if other.undo.holds_saga:
-            _expire_answers(ledger)
+            _expire_answers(saga)
             return False
     return True
 
@@ -149,18 +149,18 @@ async def _ask(step: SagaStep, *, is_single_attempt: bool) -> None:
         step.undo.allow()
 
 
-def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
+def _share_liveness(saga: LiveSaga, step: SagaStep) -> None:
     """If another step has found its calling process gone, this one need not wait for that process again."""
-    of_same_process = [other for other in ledger.steps if other.call.queue == step.call.queue]
+    of_same_process = [other for other in saga.steps if other.call.queue == step.call.queue]
     step.client.record_liveness(is_unreachable=any(other.client.is_unreachable for other in of_same_process))
 
 
-def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
+def _is_spent(step: SagaStep, saga: LiveSaga) -> bool:
     """Return True if a reservation has to stay counted, because a purchase may remain despite the rollback."""
-    return any(purchase.may_be_in_effect for purchase in filter(step.covers, ledger.steps))
+    return any(purchase.may_be_in_effect for purchase in filter(step.covers, saga.steps))
 
 
-async def _next_attempt(ledger: SagaLedger, step: SagaStep, *, in_background: bool) -> int | None:
+async def _next_attempt(saga: LiveSaga, step: SagaStep, *, in_background: bool) -> int | None:
     """Wait until the undo is due. Returns the number of its single attempt, or None if Temporal is to retry it."""
     if (wait := step.polling) is not None:
         # In the foreground, ``await_undo`` has waited already, or an operator has asked for an attempt now.
@@ -171,19 +171,19 @@ async def _next_attempt(ledger: SagaLedger, step: SagaStep, *, in_background: bo
         return _POLL_ATTEMPT
     if not in_background:
         return None
-    return await step.undo.next_retry(ledger.options.heal_for)
+    return await step.undo.next_retry(saga.options.heal_for)
 
 
-async def await_undo(ledger: SagaLedger, step: SagaStep) -> None:
+async def await_undo(saga: LiveSaga, step: SagaStep) -> None:
     """Wait for a pending undo while the saga continues. If the saga fails or is cancelled, its rollback takes over."""
 
     def stopping() -> bool:
-        return ledger.failure is not None or workflow.cancellation_reason() is not None
+        return saga.failure is not None or workflow.cancellation_reason() is not None
 
     with suppress(asyncio.CancelledError):
         while step.polling is not None and step.record.compensation is CompensationStatus.PENDING and not stopping():
             await step.polling.until_due(interrupted=stopping)
-            await undo_step(ledger, step)
+            await undo_step(saga, step)
 
 
 async def _find_result(step: SagaStep) -> None:
@@ -266,7 +266,7 @@ def _record_failure(step: SagaStep, error: ActivityError, *, may_retry: bool) ->
         step.undo.fail(truncated(str(reason)), may_retry=is_retried)
 
 
-def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
+def _finish_attempt(saga: LiveSaga, step: SagaStep, actor: str) -> None:
     """Act on the recorded outcome of an attempt at an undo: release its locks, begin its watch, and audit it."""
     if (wait := step.polling) is not None:
         if step.record.compensation is CompensationStatus.PENDING:
@@ -278,7 +278,7 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
         wait.listen()
 
     if step.leaves_no_effect or step.stays_unclear:
-        ledger.locks.release([step])
+        saga.locks.release([step])
     if step.record.compensation is not CompensationStatus.PENDING:
         step.undo.stop_retries()
     if step.awaits_recheck and step.record.check is None:
@@ -290,7 +290,7 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
     count_undo(step)
     # Of the retries in the background, only the last gets an audit entry.
     if step.undo.retries is None:
-        ledger.journal.record_undo(step, actor)
+        saga.journal.record_undo(step, actor)
 
 
 def _found_nothing_new(step: SagaStep) -> bool:
@@ -300,7 +300,7 @@ def _found_nothing_new(step: SagaStep) -> bool:
     return step.record.compensation is CompensationStatus.UNCLEAR or step.was_undone == step.record.check.was_undone
 
 
-async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) -> None:
+async def _lock_again(saga: LiveSaga, step: SagaStep, *, within: timedelta) -> None:
     """Acquire the locks of this step and of the other pending undos.
 
     A rollback or a recovery already holds these locks. A committed saga has released them, so its revocation may have
@@ -308,25 +308,25 @@ async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) 
     """
     if not step.call.locks:
         return
-    pending = [other for other in ledger.steps if other.record.compensation is CompensationStatus.PENDING]
-    await ledger.locks.acquire([step, *pending], within)
+    pending = [other for other in saga.steps if other.record.compensation is CompensationStatus.PENDING]
+    await saga.locks.acquire([step, *pending], within)
 
 
-async def recheck_undo(ledger: SagaLedger, step: SagaStep, *, in_background: bool = False) -> None:
+async def recheck_undo(saga: LiveSaga, step: SagaStep, *, in_background: bool = False) -> None:
     """Wait until a step's next recheck is due, then repeat its undo. The last one runs when its window ends."""
     is_last = await step.until_next_recheck()
     step.undo.start_recheck(is_last=is_last)
-    await undo_step(ledger, step, in_background=in_background)
+    await undo_step(saga, step, in_background=in_background)
 
 
-async def recheck_inline(ledger: SagaLedger, step: SagaStep) -> None:
+async def recheck_inline(saga: LiveSaga, step: SagaStep) -> None:
     """Run all rechecks of a step in a saga that continues. If that would take too long, the step stays unchecked."""
-    caller_waits = max(ledger.options.recovery_time, SHORT_WAIT, step.tool.visible_within)
+    caller_waits = max(saga.options.recovery_time, SHORT_WAIT, step.tool.visible_within)
     while step.awaits_recheck and step.window <= caller_waits:
-        await recheck_undo(ledger, step)
+        await recheck_undo(saga, step)
 
 
-async def probe_pivot(ledger: SagaLedger, step: SagaStep) -> None:
+async def probe_pivot(saga: LiveSaga, step: SagaStep) -> None:
     """Probe an irreversible call whose outcome is unknown, once. All undos wait for a definite answer.
 
     While the call's request may still arrive, only "landed" is definite. After that window "not landed" is too, and a
@@ -336,22 +336,22 @@ async def probe_pivot(ledger: SagaLedger, step: SagaStep) -> None:
     if step.is_watched:
         is_window_over = await step.until_next_recheck()
     if is_window_over:
-        await step.undo.next_retry(ledger.options.heal_for)
+        await step.undo.next_retry(saga.options.heal_for)
 
     probed = await call_probe(step)
     # If the call is pending, ``call_probe`` set a poll schedule, which nothing here would poll.
     step.stop_polling()
     if is_window_over or probed.answer is ProbeAnswer.LANDED:
-        _record_probe(ledger, step, probed)
+        _record_probe(saga, step, probed)
 
 
-def _record_probe(ledger: SagaLedger, step: SagaStep, probed: ProbeOutput) -> None:
+def _record_probe(saga: LiveSaga, step: SagaStep, probed: ProbeOutput) -> None:
     """Record what a probe says of an irreversible call. After ``give_up``, the saga needs an operator."""
     if probed.answer is ProbeAnswer.NOT_LANDED:
         # There was no pivot, so the undos of the other steps can run.
         step.forward.revise_outcome(CallOutcome.REFUSED)
         step.undo.reset()
-        ledger.locks.release([step])
+        saga.locks.release([step])
     elif probed.answer is ProbeAnswer.LANDED:
         # The saga can't commit any more, because its caller was told that it failed. What a probe by values finds may
         # be a later, equal call, so its step stays in doubt.
@@ -366,4 +366,4 @@ def _record_probe(ledger: SagaLedger, step: SagaStep, probed: ProbeOutput) -> No
             step.undo.give_up()
 
     if step.outcome is not CallOutcome.UNKNOWN:
-        ledger.journal.record_outcome(step)
+        saga.journal.record_outcome(step)

@@ -28,6 +28,7 @@ from countermand.saga.execution.results import (
     recorded_result,
 )
 from countermand.saga.execution.undo_verification import (
+    Seen,
     as_forward_call,
     clarified_by_probe,
     finds_effect,
@@ -216,7 +217,7 @@ async def _check_harms_nobody(step: UndoInput, tool: ToolSpec, loaded: _CallToUn
     absent = revocation.why.absent if isinstance(revocation.why, RevocationTrigger) else {}
     recorded = await _read_recorded(step.call.saga_id, step.call.execution, step.call.step_no)
     harmed = recorded and await harmed_sagas(tool, *recorded, absent_at=absent.get(step.call.step_no))
-    if harmed and await finds_effect(tool, loaded.call, loaded.args) is not False:
+    if harmed and await finds_effect(tool, loaded.call, loaded.args) is not Seen.ABSENT:
         raise UndoConflict(min(harmed.values()), NOT_UNDOABLE)
     if await probe_shows_another(tool, as_forward_call(loaded.call), loaded.args, loaded.result):
         raise UndoConflict(ANOTHER_EFFECT, NOT_UNDOABLE)
@@ -336,7 +337,7 @@ async def _look_at_provider(
     if tool.preview is not None:
         return await tool.preview(call, args)
 
-    if await finds_effect(tool, call, args, only_own=True) is False:
+    if await finds_effect(tool, call, args, only_own=True) is Seen.ABSENT:
         # Say a booking was moved to another day. A probe by values misses it now, just as if it had been cancelled.
         if not tool.probes_by_values:
             return UndoPreview(is_gone=True)

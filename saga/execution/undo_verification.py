@@ -22,6 +22,7 @@ result. A pending call has a ``reference``, and a pending undo has an ``undo_ref
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from enum import Enum, auto
 
 from pydantic import BaseModel
 
@@ -36,7 +37,7 @@ from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext, UndoResult
+from countermand.saga.model.types import ProbeAnswer, ProbeBaseline, ProbeResult, StepContext, UndoResult
 
 _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResult]]
 
@@ -48,6 +49,20 @@ _NAME_THE_EFFECT = 'if the undo names it by an id, declare undo_by="id" to have 
 
 _PROBE_BACKOFF = Backoff(0.1)
 """The pauses between probes of an effect that is undone, but still visible."""
+
+
+class Seen(Enum):
+    """What a probe says of a call's effect.
+
+    Attributes:
+        PRESENT: It finds the effect, a part of it, or a request that is still pending.
+        ABSENT: It finds nothing. A provider that lags answers the same.
+        UNKNOWN: There is no probe, it was not asked, or it can't tell.
+    """
+
+    PRESENT = auto()
+    ABSENT = auto()
+    UNKNOWN = auto()
 
 
 async def verified_undo(
@@ -87,9 +102,9 @@ async def verified_undo(
     probing_seconds = tool.undo_timeout.total_seconds() / 2
 
     # A probe that lags finds nothing afterwards either. So its "gone" counts only if it has seen the effect before.
-    was_visible = None
+    before = Seen.UNKNOWN
     if may_be_hidden:
-        was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds / 2)
+        before = await _finds_before_undo(tool, call, args, within=probing_seconds / 2)
 
     undone = await undo()
 
@@ -104,26 +119,31 @@ async def verified_undo(
         # one, except that a call with a reference was accepted by its provider.
         may_be_presumed_refusal = may_be_hidden and tool.probe is not None and call.reference is None
         # If the probe has seen an effect that the undo has not found, the undo has missed it.
-        return _with_evidence(undone, "doubtful" if was_visible or may_be_presumed_refusal else "returned")
+        return _with_evidence(undone, "doubtful" if before is Seen.PRESENT or may_be_presumed_refusal else "returned")
 
     # A first undo that has had its effect is not repeated at once: the provider may only be slow to show the change.
     grace_seconds = 0.0
     if undone.effective and call.attempt == 1:
         grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
-    is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+    after = await _finds_after_undo(tool, call, args, within=grace_seconds)
     names_own_effect = tool.undoes_by_key or bool(call.baseline and call.baseline.own)
-    if is_visible and is_recheck and tool.probes_by_values and names_own_effect:
+    if after is Seen.PRESENT and is_recheck and tool.probes_by_values and names_own_effect:
         # The user may have repeated the call since the rollback, so only this very effect contradicts its undo.
-        is_visible = await _finds_very_effect(tool, call, args) or None
-    if is_visible:
-        raise ToolUnavailable(_STILL_FOUND)
+        after = Seen.PRESENT if await _finds_very_effect(tool, call, args) else Seen.UNKNOWN
 
-    # Trust the undo's own report of success only if no probe could contradict it.
-    probe_is_silent = was_visible is None and is_visible is None
-    has_hit_effect = undone.effective and (was_visible or probe_is_silent)
+    match before, after:
+        case _, Seen.PRESENT:
+            raise ToolUnavailable(_STILL_FOUND)
+        case Seen.PRESENT, _:
+            has_hit_effect = undone.effective
+        case Seen.UNKNOWN, Seen.UNKNOWN:
+            # No probe could contradict the undo's own report.
+            has_hit_effect = undone.effective
+        case _:
+            has_hit_effect = False
     if may_be_hidden and not has_hit_effect:
         return _with_evidence(undone, "doubtful")
-    return _with_evidence(undone, "returned" if is_visible is None else "verified")
+    return _with_evidence(undone, "verified" if after is Seen.ABSENT else "returned")
 
 
 async def _undo_once(
@@ -136,21 +156,31 @@ async def _undo_once(
         return _with_evidence(undone, "doubtful" if may_be_hidden else "returned")
 
     probing_seconds = tool.undo_timeout.total_seconds() / 4
-    was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds)
+    before = await _finds_before_undo(tool, call, args, within=probing_seconds)
     undone = await undo()
     try:
         async with asyncio.timeout(2 * probing_seconds):
             grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
-            is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+            after = await _finds_after_undo(tool, call, args, within=grace_seconds)
     except Exception:  # noqa: BLE001 - the recheck probes again, and reports an error that lasts
         return _with_evidence(undone, "doubtful")
 
-    if is_visible and grace_seconds >= tool.visible_within.total_seconds():
-        raise ToolRefused(for_developer(_STILL_FOUND, _NAME_THE_EFFECT))
-    if is_visible is False and (was_visible or (call.baseline and call.baseline.was_seen)):
-        return _with_evidence(undone, "verified")
-    is_believed = is_visible is None and undone.effective and was_visible is not False
-    return _with_evidence(undone, "returned" if is_believed else "doubtful")
+    was_seen = before is Seen.PRESENT or _was_seen_after_call(call)
+    match before, after:
+        case _, Seen.PRESENT if grace_seconds >= tool.visible_within.total_seconds():
+            raise ToolRefused(for_developer(_STILL_FOUND, _NAME_THE_EFFECT))
+        case _, Seen.ABSENT if was_seen:
+            # The probe has seen the effect, and now it is gone.
+            return _with_evidence(undone, "verified")
+        case Seen.PRESENT | Seen.UNKNOWN, Seen.UNKNOWN if undone.effective:
+            # The probe can't tell, so the undo is believed.
+            return _with_evidence(undone, "returned")
+        case _:
+            return _with_evidence(undone, "doubtful")
+
+
+def _was_seen_after_call(call: StepContext) -> bool:
+    return call.baseline is not None and call.baseline.was_seen
 
 
 async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, check: UndoRecheck) -> UndoOutput | None:
@@ -159,22 +189,26 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, c
     Raises:
         UndoConflict: There is an equal effect, and nothing shows that it is this call's.
     """
-    is_found = await _finds_after_undo(tool, call, args, within=0)
-    if is_found is False:
-        return UndoOutput(effective=False, evidence="verified", unclear_answer=check.unclear_answer)
-    is_found_by_id = is_found and call.baseline is not None and call.baseline.is_own_an_id
-    if tool.undo_names_effect or is_found_by_id:
-        return None
-    # Another record may be this call's only if the probe has never shown what that looks like.
-    if is_found is None and not (call.baseline and call.baseline.was_seen):
-        is_found = await finds_effect(tool, call, args)
-        if is_found is None and not check.was_undone:
-            # The undo has found nothing, and only another one can show whether the effect was hidden.
-            if not declared_locks(call.locks) and await may_have_been_made_again(call):
-                _check_overwrite_chosen(call, f"it was not found at first, and a repeat of {ANOTHER_EFFECT}")
+    seen = await _finds_after_undo(tool, call, args, within=0)
+    match seen:
+        case Seen.ABSENT:
+            return UndoOutput(effective=False, evidence="verified", unclear_answer=check.unclear_answer)
+        case _ if tool.undo_names_effect:
             return None
+        case Seen.PRESENT if call.baseline is not None and call.baseline.is_own_an_id:
+            return None
+        case Seen.UNKNOWN if not _was_seen_after_call(call):
+            # Another record may be this call's only if the probe has never shown what that looks like.
+            seen = await finds_effect(tool, call, args)
+            if seen is Seen.UNKNOWN and not check.was_undone:
+                # The undo has found nothing, and only another one can show whether the effect was hidden.
+                if not declared_locks(call.locks) and await may_have_been_made_again(call):
+                    _check_overwrite_chosen(call, f"it was not found at first, and a repeat of {ANOTHER_EFFECT}")
+                return None
+        case _:
+            pass
     # Until the last recheck, the probe may lag behind the undo.
-    if not is_found or not check.is_last:
+    if seen is not Seen.PRESENT or not check.is_last:
         return UndoOutput(effective=False, unclear_answer=check.unclear_answer)
     _check_overwrite_chosen(call, _EQUAL_FOUND)
     return None
@@ -192,7 +226,7 @@ def clarified_by_probe(undone: UndoOutput, tool: ToolSpec, step: UndoInput, *, a
         is_clear = undone.evidence != "returned"
     else:
         # A first undo is verified only if its probe has found the effect before, unless its tool is fenced.
-        has_seen_effect = not (step.check or tool.fenced) or (call.baseline is not None and call.baseline.was_seen)
+        has_seen_effect = not (step.check or tool.fenced) or _was_seen_after_call(call)
         is_clear = undone.evidence == "verified" and (has_seen_effect or tool.has_exact_lookup)
     return undone.model_copy(update={"unclear_answer": ""}) if is_clear else undone
 
@@ -201,46 +235,57 @@ def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
     return UndoOutput.model_validate({**dict(undone), "evidence": evidence})
 
 
-async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
-    """Like ``finds_effect``, but None if the probe fails or takes over ``within`` seconds: the undo can't wait."""
+async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> Seen:
+    """Like ``finds_effect``, but unknown if the probe fails or takes over ``within`` seconds: the undo can't wait."""
     with suppress(Exception):
         async with asyncio.timeout(within):
             return await finds_effect(tool, call, args)
-    return None
+    return Seen.UNKNOWN
 
 
-async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> Seen:
     """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
     for pause in _PROBE_BACKOFF.seconds(total=within):
-        if not (found := await finds_effect(tool, call, args, only_own=True)):
-            return found
+        if (seen := await finds_effect(tool, call, args, only_own=True)) is not Seen.PRESENT:
+            return seen
         await asyncio.sleep(pause)
-    is_found = await finds_effect(tool, call, args, only_own=True)
-    return None if is_found and await may_be_later_effect(tool, as_forward_call(call), args) else is_found
+    seen = await finds_effect(tool, call, args, only_own=True)
+    if seen is Seen.PRESENT and await may_be_later_effect(tool, as_forward_call(call), args):
+        return Seen.UNKNOWN
+    return seen
 
 
-async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> bool | None:
-    """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage.
+async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> Seen:
+    """Ask the tool's probe for a call's effect. Raises in an outage.
 
     Equal calls may have followed a successful one. With ``only_own``, their effects don't pass for this call's.
     """
     # Any later call may bring a quantity back to what it was.
     if tool.probe is None or tool.probe_by == "quantity":
-        return None
+        return Seen.UNKNOWN
     try:
         probed = await tool.probe(as_forward_call(call), args)
     except StillPending:
         # A call that is pending may still have its effect, so it is not gone.
-        return True
+        return Seen.PRESENT
     except ToolRefused:
-        return None
-    baseline = call.baseline if only_own else None
+        return Seen.UNKNOWN
+    return _seen_in(probed, tool, call.baseline if only_own else None)
+
+
+def _seen_in(probed: ProbeResult[BaseModel], tool: ToolSpec, baseline: ProbeBaseline | None) -> Seen:
     if baseline and baseline.own and (found := _digests_in(probed, tool)):
-        is_found = baseline.own in found
-        return is_found if is_found or baseline.is_own_an_id else None
-    if probed.answer is ProbeAnswer.UNKNOWN and len(probed.matches) <= 1:
-        return None
-    return probed.answer is not ProbeAnswer.NOT_LANDED
+        if baseline.own in found:
+            return Seen.PRESENT
+        # A record may have changed since, so only a missing id proves that the effect is gone.
+        return Seen.ABSENT if baseline.is_own_an_id else Seen.UNKNOWN
+    match probed.answer:
+        case ProbeAnswer.NOT_LANDED:
+            return Seen.ABSENT
+        case ProbeAnswer.UNKNOWN if len(probed.matches) <= 1:
+            return Seen.UNKNOWN
+        case _:
+            return Seen.PRESENT
 
 
 async def _finds_very_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:

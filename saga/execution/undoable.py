@@ -14,7 +14,7 @@ from contextlib import suppress
 from pydantic import BaseModel
 
 from countermand.saga.execution.results import recorded_result
-from countermand.saga.execution.undo_verification import as_forward_call, definite_probe, finds_effect
+from countermand.saga.execution.undo_verification import Seen, as_forward_call, definite_probe, finds_effect
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.pending import StillPending
@@ -49,7 +49,7 @@ async def check_undoable_again(tool: ToolSpec, call: StepContext, args: BaseMode
             raise
         for pause in (0, tool.visible_within.total_seconds()):
             await asyncio.sleep(pause)
-            if await finds_effect(tool, call, args, only_own=True) is not False:
+            if await finds_effect(tool, call, args, only_own=True) is not Seen.ABSENT:
                 raise
 
 

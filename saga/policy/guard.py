@@ -106,7 +106,7 @@ class PolicyGuard:
         self._reservations = DailyLimitReservations(saga, policy.limits.day, self.spending)
 
     def report(self) -> SagaReport:
-        """The saga's ledger, with the calls that wait for a person."""
+        """The saga's report, with the calls that wait for a person."""
         return self.saga.report().model_copy(update={"approvals": self.approvals.pending})
 
     def session_state(self) -> SessionPolicyState:

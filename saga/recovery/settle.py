@@ -23,7 +23,7 @@ from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.activity_scheduling import call_probe
 from countermand.saga.execution.completions import CompletionHandler
 from countermand.saga.execution.forward_recovery import ForwardRecovery
-from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.metrics import record_saga_metrics
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.rollback import roll_back, undo_all_steps
@@ -75,8 +75,8 @@ class _NotCarriedOut(Exception):
     """A decision has changed nothing, so its step needs another one. The message says why."""
 
 
-class _SegmentLedger(SagaLedger):
-    """The ledger of a later segment. Its rollback does not end while it awaits a call."""
+class _SettlingSaga(LiveSaga):
+    """The saga of a later segment. Its rollback does not end while it awaits a call."""
 
     def __init__(self, start: Handover, steps: list[SagaStep]) -> None:
         super().__init__(start.saga_id, steps, start.options, start.owner)
@@ -98,9 +98,9 @@ class SettleSaga:
     def __init__(self, start: Handover) -> None:
         self._start = start
         self._steps = [SagaStep.of(step, served_tools()) for step in start.steps]
-        self._ledger = _SegmentLedger(start, self._steps)
-        self._residuals = self._ledger.residuals
-        CompletionHandler(self._ledger).register()
+        self._saga = _SettlingSaga(start, self._steps)
+        self._residuals = self._saga.residuals
+        CompletionHandler(self._saga).register()
 
         self._first_report: SagaReport | None = None
         self._is_sealed = True
@@ -132,7 +132,7 @@ class SettleSaga:
             await self._hand_back(self._start.hand_back)
             return
         if self._start.why is None:
-            self._ledger.publish(self._residuals.state)
+            self._saga.publish(self._residuals.state)
         else:
             await self._begin_rollback(self._start.why)
         self._first_report = self._saga_report()
@@ -144,19 +144,19 @@ class SettleSaga:
 
     async def _begin_rollback(self, why: RecoveryTrigger | RevocationTrigger) -> None:
         """Undo what can be undone at once, under the same idempotency keys as the saga itself would have."""
-        journal = self._ledger.journal
+        journal = self._saga.journal
         if isinstance(why, RecoveryTrigger):
             await self._check_saga_was_not_reset(why)
             journal.record_recovery(why.closed_as, why.found)
             journal.record_recovered_steps(self._steps)
             await self._resend_calls_in_doubt()
             self._residuals.running = list(filter(_may_return_what_to_undo, self._steps))
-            await roll_back(self._ledger, keeps_calls=lambda: False)
+            await roll_back(self._saga, keeps_calls=lambda: False)
         else:
             self._record_revocation(why)
-            await undo_all_steps(self._ledger)
+            await undo_all_steps(self._saga)
         self._check_not_reset()
-        self._ledger.release_finished()
+        self._saga.release_finished()
         for step in self._steps:
             journal.record_outcome(step)
         await self._seal()
@@ -170,7 +170,7 @@ class SettleSaga:
         for step, recorded in zip(self._steps, self._start.steps, strict=True):
             # Without its arguments, a call can't be resent.
             if step.in_doubt and recorded.started and recorded.left_out is None:
-                await ForwardRecovery(self._ledger, step).take_over(recorded.started)
+                await ForwardRecovery(self._saga, step).take_over(recorded.started)
 
     async def _await_running_calls(self) -> None:
         """Give the calls that were cut off their time. One that returns reopens its step (``late_results.py``)."""
@@ -180,7 +180,7 @@ class SettleSaga:
 
     def _record_revocation(self, why: RevocationTrigger) -> None:
         """Record in the audit log who revokes the saga. A job may have two people: its requester, and its confirmer."""
-        journal = self._ledger.journal
+        journal = self._saga.journal
         if why.job is None:
             journal.record_revocation(why.actor, self._start.reason)
             return
@@ -222,10 +222,10 @@ class SettleSaga:
                 self._start_undo(step)
 
             if escalated := self._record_escalations():
-                self._ledger.locks.release(self._residuals.unlockable())
+                self._saga.locks.release(self._residuals.unlockable())
                 await alert_needs_attention(self._start.saga_id, escalated)
 
-            if self._residuals.state is not self._ledger.state:
+            if self._residuals.state is not self._saga.state:
                 await self._publish(self._residuals.state)
             elif not self._is_sealed:
                 await self._seal()
@@ -236,7 +236,7 @@ class SettleSaga:
         """Whether the main loop has something to do."""
         if _was_reset() or self._has_handed_back or self._due() or self._not_yet_escalated():
             return True
-        return self._residuals.state is not self._ledger.state or not self._is_sealed or self._has_ended()
+        return self._residuals.state is not self._saga.state or not self._is_sealed or self._has_ended()
 
     def _has_ended(self) -> bool:
         """Whether the workflow can complete: no step is unresolved, and no undo or update is running."""
@@ -257,11 +257,11 @@ class SettleSaga:
         before = step.was_undone, step.leaves_no_effect
         if step.irreversible:
             # Such a step has no undo. It is due only while it is unknown whether its call has landed.
-            await probe_pivot(self._ledger, step)
+            await probe_pivot(self._saga, step)
         elif step.awaits_recheck:
-            await recheck_undo(self._ledger, step, in_background=True)
+            await recheck_undo(self._saga, step, in_background=True)
         else:
-            await undo_step(self._ledger, step, in_background=True)
+            await undo_step(self._saga, step, in_background=True)
         # A retry that fails again, or a recheck that finds nothing, would only fill the audit log.
         if (step.was_undone, step.leaves_no_effect) != before:
             self._is_sealed = False
@@ -281,16 +281,16 @@ class SettleSaga:
         escalated = self._not_yet_escalated()
         for step in escalated:
             self._escalated.add(step)
-            self._ledger.journal.record_residual(step, decision="left", by="executor", reason="")
+            self._saga.journal.record_residual(step, decision="left", by="executor", reason="")
             self._is_sealed = False
         return escalated
 
     async def _publish(self, state: SagaState) -> None:
         """Announce a new state of the saga: to the metrics, in the search attributes, and to its conversation."""
-        if self._ledger.state is SagaState.COMPENSATING:
+        if self._saga.state is SagaState.COMPENSATING:
             # Nobody has counted this outcome yet, since the rollback was still under way.
             record_saga_metrics(state, workflow.info().workflow_start_time)
-        self._ledger.publish(state)
+        self._saga.publish(state)
         self._is_sealed = False
         if state not in {SagaState.COMPENSATING, SagaState.COMMITTED}:
             await tell_session(self._session, self._saga_report())
@@ -298,7 +298,7 @@ class SettleSaga:
     async def _seal(self) -> None:
         self._is_sealed = True
         async with self._sealing:
-            await self._ledger.seal(self._saga_report(), decided=workflow.now())
+            await self._saga.seal(self._saga_report(), decided=workflow.now())
 
     @property
     def _session(self) -> str | None:
@@ -357,7 +357,7 @@ class SettleSaga:
         actor = f"operator:{decision.by}"
         # The escalation must precede the operator's decision in the audit log.
         self._record_escalations()
-        self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
+        self._saga.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
         held_saga = step.undo.holds_saga
         try:
             detail = await self._carry_out(decision, step, actor)
@@ -370,8 +370,8 @@ class SettleSaga:
         if is_resolved:
             # The step may still have waited for its provider to finish an undo.
             step.stop_polling()
-            self._ledger.locks.release([step])
-        self._ledger.locks.release(self._residuals.unlockable())
+            self._saga.locks.release([step])
+        self._saga.locks.release(self._residuals.unlockable())
 
         # A step that only awaits a recheck is unresolved, but needs no further decision.
         needs_no_decision = is_resolved or not step.may_be_in_effect or (held_saga and not step.needs_operator)
@@ -407,7 +407,7 @@ class SettleSaga:
 
         # Otherwise the step was undone already, and only awaits a recheck.
         if step.may_be_in_effect:
-            await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
+            await undo_step(self._saga, step, actor=actor, overwrites=overwrites)
 
         if step.record.compensation is CompensationStatus.PENDING:
             # If the retries fail too, the step is escalated again, with a new entry and alert.
@@ -421,7 +421,7 @@ class SettleSaga:
 
     def _accept(self) -> None:
         """Count the saga as committed. Its steps are then no residuals, and need no locks."""
-        self._ledger.locks.release(self._residuals.held)
+        self._saga.locks.release(self._residuals.held)
         self._residuals.accept()
 
     @workflow.update(name=HAND_BACK, unfinished_policy=_ABANDON)
@@ -486,9 +486,9 @@ class SettleSaga:
 
     def _saga_report(self) -> SagaReport:
         # While the first round runs, a step may look as if it waited for an operator.
-        is_starting = self._first_report is None and self._ledger.state in UNFINISHED and self._start.why is not None
+        is_starting = self._first_report is None and self._saga.state in UNFINISHED and self._start.why is not None
         state = SagaState.COMPENSATING if is_starting else self._residuals.state
-        cause = None if state is SagaState.COMMITTED else self._ledger.failure
+        cause = None if state is SagaState.COMMITTED else self._saga.failure
         return SagaReport(
             id=self._start.saga_id,
             state=state,
@@ -496,8 +496,8 @@ class SettleSaga:
             cancelled=is_caused_by(CauseKind.CANCELLED, cause),
             steps=tuple(step.report() for step in self._steps if not step.record.is_pause),
             residuals=self._residuals.described(),
-            pending=self._ledger.pending,
-            lock_waits=self._ledger.locks.waits,
+            pending=self._saga.pending,
+            lock_waits=self._saga.locks.waits,
         )
 
 

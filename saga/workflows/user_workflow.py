@@ -112,7 +112,7 @@ async def workflow_saga(
         The saga, whose ``run`` makes each call.
 
     Raises:
-        SagaRolledBack: The saga did not commit; ``report`` has its ledger. Also raised after a cancel, so that the
+        SagaRolledBack: The saga did not commit; ``report`` has its steps. Also raised after a cancel, so that the
             workflow can complete normally and return what was undone.
         ApplicationError: The workflow already had a saga, or it is a retry that would add to an earlier attempt's
             effects.

@@ -81,7 +81,7 @@ def leave_unlisted(real, saga, *args, **options):
 
 async def list_after_the_call(real, recovery):
     await real(recovery)
-    recovery._ledger.steps.append(recovery._step)
+    recovery._saga.steps.append(recovery._step)
 
 
 async def await_unshielded(_real, work):
@@ -166,9 +166,9 @@ async def expect_nothing_hidden(real, *args, **options):
 # Undos.
 
 
-async def undo_in_forward_order(real, ledger):
-    turned = copy(ledger)
-    turned.steps = ledger.steps[::-1]
+async def undo_in_forward_order(real, saga):
+    turned = copy(saga)
+    turned.steps = saga.steps[::-1]
     await real(turned)
 
 

@@ -1,6 +1,6 @@
-"""The saga's ledger: what the parts of the executor share while the saga runs.
+"""A saga in the memory of its workflow: what the parts of the executor share while it runs.
 
-The step runner, the rollback and the undos all work on one ``SagaLedger``. A later segment builds its own from the
+The step runner, the rollback and the undos all work on one ``LiveSaga``. A later segment builds its own from the
 recorded steps, and so runs the same undos.
 """
 
@@ -45,7 +45,7 @@ _GIVING_UP = {CauseKind.ABORTED, CauseKind.ERROR, CauseKind.NOT_COMMITTED, Cause
 """The causes with which an agent's run ends when it gives up."""
 
 
-class SagaLedger:
+class LiveSaga:
     """A saga's steps in the order of their start, its state, and the cause that failed it.
 
     Args:
