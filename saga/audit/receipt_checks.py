@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, bindparam, select
 
 from countermand.saga.audit.chain import (
     AuditReceipt,
@@ -347,24 +347,25 @@ class StoredSagaRecord(NamedTuple):
         return SagaRecordDigest(execution=str(self.execution), digest=sha256(digests.encode()))
 
 
+# These are built once: they run for each record that is read, and building one takes longer than running it.
+_VERSIONS = (
+    select(RecordVersionRow.leaf)
+    .add_columns(RecordRow.saga, RecordRow.execution, RecordRow.tenant, RecordRow.account, RecordRow.started)
+    .add_columns(RecordVersionRow.decided, RecordVersionRow.state, RecordVersionRow.nonce, RecordVersionRow.indexed)
+    .add_columns(RecordVersionRow.line, RecordVersionRow.body)
+    .join(RecordRow, RecordRow.id == RecordVersionRow.record)
+    .where(RecordVersionRow.record == bindparam("record"))
+    .order_by(RecordVersionRow.decided, RecordVersionRow.leaf)
+)
+_RECEIPTS_SINCE = select(ReceiptRow.leaf, ReceiptRow.body).where(
+    ReceiptRow.saga == bindparam("saga"), ReceiptRow.leaf >= bindparam("leaf")
+)
+_CURRENT_STATE = select(RecordRow.decided, RecordRow.state).filter_by(id=bindparam("record"))
+
+
 def versions_of(connection: Connection, record: int) -> list[StoredSagaRecord]:
     """Read a record's versions without verifying them, in order of decision: the last has the current state."""
-    of_record = (RecordRow.saga, RecordRow.execution, RecordRow.tenant, RecordRow.account, RecordRow.started)
-    own = (
-        RecordVersionRow.decided,
-        RecordVersionRow.state,
-        RecordVersionRow.nonce,
-        RecordVersionRow.indexed,
-        RecordVersionRow.line,
-        RecordVersionRow.body,
-    )
-    rows = connection.execute(
-        select(RecordVersionRow.leaf, *of_record, *own)
-        .join(RecordRow, RecordRow.id == RecordVersionRow.record)
-        .where(RecordVersionRow.record == record)
-        .order_by(RecordVersionRow.decided, RecordVersionRow.leaf)
-    )
-    return [StoredSagaRecord._make(row) for row in rows]
+    return [StoredSagaRecord._make(row) for row in connection.execute(_VERSIONS, {"record": record})]
 
 
 def record_fault(
@@ -381,9 +382,8 @@ def record_fault(
     latest = versions[-1]
     stored = {version.leaf: version.digest for version in versions}
 
-    receipts = select(ReceiptRow.leaf, ReceiptRow.body).where(ReceiptRow.saga == latest.saga)
     signed: dict[int, SagaRecordDigest] = {}
-    for leaf, body in connection.execute(receipts.where(ReceiptRow.leaf >= min(stored))).all():
+    for leaf, body in connection.execute(_RECEIPTS_SINCE, {"saga": latest.saga, "leaf": min(stored)}).all():
         try:
             receipt = AuditReceipt.model_validate_json(body)
         except ValidationError:
@@ -395,7 +395,7 @@ def record_fault(
             signed[leaf] = receipt.record
 
     # These two columns of the record change over time, so no digest covers them. They must be the latest version's.
-    row = connection.execute(select(RecordRow.decided, RecordRow.state).filter_by(id=record)).one()
+    row = connection.execute(_CURRENT_STATE, {"record": record}).one()
     is_up_to_date = row.decided == latest.decided and row.state == latest.state
     if signed != stored or not is_up_to_date:
         return "its record differs from the one that was signed"

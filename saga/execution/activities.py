@@ -48,7 +48,12 @@ from countermand.saga.execution.results import (
     result_for_undo,
     result_payload,
 )
-from countermand.saga.execution.undo_activities import preview_activity, undo_activity, undoable_activity
+from countermand.saga.execution.undo_activities import (
+    group_preview_activity,
+    preview_activity,
+    undo_activity,
+    undoable_activity,
+)
 from countermand.saga.execution.undo_verification import (
     Seen,
     finds_effect,
@@ -62,6 +67,7 @@ from countermand.saga.model.activity_inputs import (
     ProbeOutput,
     StepInput,
     StepOutput,
+    group_preview_name,
     locks_name,
     owns_name,
     preview_name,
@@ -117,7 +123,8 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = 
         made[tool.name] = _forward(tool, pipeline)
         if tool.undo:
             made[undo_activity_name(tool)] = undo_activity(tool, tool.undo, pipeline)
-            made[preview_name(tool.name)] = preview_activity(tool, pipeline)
+            preview = made[preview_name(tool.name)] = preview_activity(tool, pipeline)
+            made[group_preview_name(tool.name)] = group_preview_activity(tool, preview)
         if tool.undoable:
             made[undoable_name(tool)] = undoable_activity(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.

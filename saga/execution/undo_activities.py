@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,6 +14,7 @@ from temporalio.exceptions import ApplicationError
 from countermand.saga.execution.activity_context import (
     EXPECTED,
     Activity,
+    heartbeats,
     marked_as_expected,
     run_attempt,
     this_attempt,
@@ -49,6 +50,7 @@ from countermand.saga.model.activity_inputs import (
     PreviewInput,
     UndoInput,
     UndoOutput,
+    group_preview_name,
     preview_name,
     undo_activity_name,
     undoable_name,
@@ -325,6 +327,23 @@ def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             return found.model_copy(update={"harmed": harmed, "uses": (*found.uses, saga_mark(call))})
 
     return preview
+
+
+def group_preview_activity(tool: ToolSpec, preview: Activity) -> Activity:
+    """The activity that previews steps one after another. It returns those before the first that fails."""
+
+    @activity.defn(name=group_preview_name(tool.name))
+    async def preview_group(steps: list[PreviewInput]) -> list[UndoPreview]:
+        previews: list[UndoPreview] = []
+        async with heartbeats():
+            # The job repeats the step that has failed as an activity of its own, which reports the error.
+            with suppress(Exception):
+                for step in steps:
+                    # In a task of its own, no step sees the context variables of another user's step.
+                    previews.append(await asyncio.ensure_future(preview(step)))  # noqa: PERF401 - it may end early
+        return previews
+
+    return preview_group
 
 
 async def _look_at_provider(

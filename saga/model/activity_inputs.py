@@ -308,6 +308,11 @@ def preview_name(tool_name: str) -> str:
     return f"{tool_name}.preview"
 
 
+def group_preview_name(tool_name: str) -> str:
+    """The type of the activity that does so for several calls of a tool."""
+    return f"{tool_name}.preview_group"
+
+
 def read_name(tool: ToolSpec) -> str:
     """The type of the activity that reads the object of a call before it is made."""
     return f"{tool.name}.read"

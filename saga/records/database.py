@@ -43,6 +43,6 @@ class RecordDatabase:
 
         await asyncio.get_running_loop().run_in_executor(self.threads, write)
 
-    async def rows[*ColumnsT](self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
-        """Return the rows of a query."""
-        return await self.read(lambda connection: connection.execute(query).all(), default=())
+    async def rows[*ColumnsT](self, query: Select[*ColumnsT], **values: object) -> Sequence[Row[*ColumnsT]]:
+        """Return the rows of a query, given the values of its parameters."""
+        return await self.read(lambda connection: connection.execute(query, values).all(), default=())

@@ -14,9 +14,23 @@ that a list reads little more than the rows that it returns.
 
 import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
+from sqlalchemy import (
+    BigInteger,
+    BindParameter,
+    ColumnElement,
+    Connection,
+    Select,
+    bindparam,
+    delete,
+    exists,
+    func,
+    insert,
+    or_,
+    select,
+    update,
+)
 from sqlalchemy.orm import InstrumentedAttribute, aliased
 
 from countermand.saga.audit.chain import SagaRecordDigest
@@ -38,7 +52,7 @@ from countermand.saga.model.user_accounts import stored_name
 from countermand.saga.records import fact_rows
 from countermand.saga.records.claims import OncePerClaim, restore_claim
 from countermand.saga.records.jobs import mark_outdated
-from countermand.saga.records.search import IS_EMPTY, SagaFilters, SagaQuery
+from countermand.saga.records.search import HAS_EFFECT_TERMS, IS_EMPTY, SagaFilters, SagaQuery
 from countermand.saga.records.timestamps import microseconds
 
 _COLUMNS = (RecordRow.id, RecordRow.decided, RecordRow.tenant, RecordRow.started)
@@ -288,26 +302,7 @@ def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Selec
     )
 
 
-def ended_after(saga: ClosedSaga) -> Select[str, str]:
-    """Build the query for the sagas of all tenants that first closed after a saga, and were not undone."""
-    own = aliased(RecordRow)
-    version = aliased(RecordVersionRow)
-    committed = (
-        select(func.min(version.decided))
-        .join(own, own.id == version.record)
-        .where(own.saga == saga.id, own.execution == _execution_of(saga))
-        .scalar_subquery()
-    )
-    return _first_closed_after(committed)
-
-
-def ended_since_start(saga: ClosedSaga) -> Select[str, str]:
-    """Like ``ended_after``, and with the other sagas that closed while this one was running."""
-    is_other = (RecordRow.saga != saga.id) | (RecordRow.execution != _execution_of(saga))
-    return _first_closed_after(microseconds(saga.started)).where(is_other)
-
-
-def _first_closed_after(time: int | ColumnElement[int]) -> Select[str, str]:
+def _first_closed_after(time: ColumnElement[int]) -> Select[str, str]:
     # A record has only the time of its last closing, which may be that of a revocation. So this asks its versions.
     has_closed_before = exists().where(RecordVersionRow.record == RecordRow.id, RecordVersionRow.decided <= time)
     return (
@@ -317,7 +312,7 @@ def _first_closed_after(time: int | ColumnElement[int]) -> Select[str, str]:
     )
 
 
-def has_any(terms: Collection[str]) -> ColumnElement[bool]:
+def has_any(terms: Collection[str] | BindParameter[Any]) -> ColumnElement[bool]:
     """Build the condition that a record has one of these search terms, which few records have."""
     return RecordRow.id.in_(select(SearchTermRow.record).where(SearchTermRow.term.in_(terms)))
 
@@ -333,11 +328,36 @@ def lacks(term: str) -> ColumnElement[bool]:
     return ~exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term == term)
 
 
-def last_lacking(term: str, *, after_leaf: int) -> Select[int, int]:
-    """Build the query for the last leaf of the newer versions, and the last end of those that lack a search term."""
-    last_end = func.max(RecordVersionRow.decided).filter(lacks(term))
-    query = select(func.max(RecordVersionRow.leaf), last_end).join(RecordRow, RecordRow.id == RecordVersionRow.record)
-    return query.where(RecordVersionRow.leaf > after_leaf)
+# A revocation runs these for each step, and building one takes longer than running it. See ``key_of`` for their values.
+_OWN = aliased(RecordRow)
+_OWN_VERSION = aliased(RecordVersionRow)
+_IS_OTHER = (RecordRow.saga != bindparam("saga")) | (RecordRow.execution != bindparam("execution"))
+_HAS_TERMS = has_any(bindparam("terms", expanding=True))
+
+ENDED_AFTER = _first_closed_after(
+    select(func.min(_OWN_VERSION.decided))
+    .join(_OWN, _OWN.id == _OWN_VERSION.record)
+    .where(_OWN.saga == bindparam("saga"), _OWN.execution == bindparam("execution"))
+    .scalar_subquery()
+)
+"""The sagas of all tenants that first closed after a saga, and were not undone."""
+
+ENDED_AFTER_WITH_TERMS = ENDED_AFTER.where(_HAS_TERMS)
+
+ENDED_SINCE_START_WITH_TERMS = _first_closed_after(bindparam("started", type_=BigInteger)).where(_IS_OTHER, _HAS_TERMS)
+"""Also has the other sagas that closed while this one was running."""
+
+LAST_UNINDEXED = (
+    select(func.max(RecordVersionRow.leaf), func.max(RecordVersionRow.decided).filter(lacks(HAS_EFFECT_TERMS)))
+    .join(RecordRow, RecordRow.id == RecordVersionRow.record)
+    .where(RecordVersionRow.leaf > bindparam("after_leaf"))
+)
+"""The last leaf of the newer versions, and the last end of those that lack their ``effect_terms``."""
+
+
+def key_of(saga: ClosedSaga) -> dict[str, object]:
+    """The values by which these queries know a saga."""
+    return {"saga": saga.id, "execution": _execution_of(saga), "started": microseconds(saga.started)}
 
 
 def open_holders_of(lock_digests: Collection[str]) -> Select[str]:

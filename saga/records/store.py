@@ -18,7 +18,7 @@ from itertools import batched
 from typing import NamedTuple, override
 
 from cachetools import LRUCache
-from sqlalchemy import Connection, Engine, Row, Select, delete, select
+from sqlalchemy import Connection, Engine, Row, Select, bindparam, delete, select
 from temporalio.client import Client
 
 from countermand.saga.audit.chain import AuditReceipt
@@ -55,6 +55,8 @@ from countermand.saga.storage.database import reading, truncate_journal, writing
 _READ_AT_ONCE = 10_000
 _TERMS_PER_QUERY = 2_000
 _CACHED_RECORDS = 100_000
+
+_OLDEST_FIRST = select(RecordRow.id).filter_by(saga=bindparam("saga")).order_by(RecordRow.started)
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -285,30 +287,32 @@ class SagaRecordStore(ClosedSagaStore):
 
         Returns the id and the execution of each.
         """
-        later = statements.ended_after(saga)
-        found = [*await self.database.rows(later.where(statements.has_any(effects)))]
+        if not effects:
+            return []
+        key = statements.key_of(saga)
+        found = [*await self.database.rows(statements.ENDED_AFTER_WITH_TERMS, terms=[*effects], **key)]
 
         # The search for records that lack a term reads all later ones, so it runs only if there may be any.
-        if effects and await self._last_unindexed_end() >= microseconds(saga.started):
-            unindexed = await self.database.rows(later.where(statements.lacks(HAS_EFFECT_TERMS)))
+        if await self._last_unindexed_end() >= microseconds(saga.started):
+            unindexed = await self.database.rows(
+                statements.ENDED_AFTER.where(statements.lacks(HAS_EFFECT_TERMS)), **key
+            )
             found += [row for row in unindexed if (await self._read_effect_terms(client, *row)).intersection(effects)]
         return found
 
     async def ended_since_start(self, saga: ClosedSaga, terms: Collection[str]) -> Sequence[Row[str, str]]:
         """Like ``ended_after``, for other search terms, and with the sagas that ended while this one was running."""
-        return await self.database.rows(statements.ended_since_start(saga).where(statements.has_any(terms)))
+        query = statements.ENDED_SINCE_START_WITH_TERMS
+        return await self.database.rows(query, terms=[*terms], **statements.key_of(saga)) if terms else ()
 
     async def is_locked_by_open_saga(self, client: Client, locks: Collection[str]) -> bool:
         """Whether a saga holds one of these locks, and has no record yet."""
-        return bool(
-            await self.database.rows(statements.open_holders_of([digest([client.namespace, name]) for name in locks]))
-        )
+        digests = [digest([client.namespace, name]) for name in locks]
+        return bool(digests and await self.database.rows(statements.open_holders_of(digests)))
 
     async def _last_unindexed_end(self) -> int:
         """When the last saga ended whose record lacks its ``effect_terms``. Each version is read only once."""
-        for leaf, ended in await self.database.rows(
-            statements.last_lacking(HAS_EFFECT_TERMS, after_leaf=self._last_leaf)
-        ):
+        for leaf, ended in await self.database.rows(statements.LAST_UNINDEXED, after_leaf=self._last_leaf):
             self._last_leaf = max(self._last_leaf, leaf or 0)
             self._unindexed_until = max(self._unindexed_until, ended or 0)
         return self._unindexed_until
@@ -392,8 +396,7 @@ class SagaRecordStore(ClosedSagaStore):
         self._watermarks.check(connection)
 
         chosen: list[StoredSagaRecord] = []
-        oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
-        for record in connection.scalars(oldest_first).all():
+        for record in connection.scalars(_OLDEST_FIRST, {"saga": saga_id}).all():
             versions = versions_of(connection, record)
             if fault := record_fault(connection, record, versions, self._keys()):
                 raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")

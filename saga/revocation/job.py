@@ -12,7 +12,7 @@ Each saga's ledger has its revocation, which starts only once. So a job that is 
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
@@ -40,6 +40,7 @@ from countermand.saga.model.user_accounts import may_be_same_person
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, wait_until
 from countermand.saga.recovery.revoking import NotRevocable, revoke_as
 from countermand.saga.recovery.saga_reader import SagaDetail, read_saga
+from countermand.saga.revocation.group_previews import WORKER_WITHIN, preview_in_groups, preview_input
 from countermand.saga.revocation.preview import (
     ExpectedOutcome,
     PreviewOrError,
@@ -70,7 +71,6 @@ _OUTAGE_TIMEOUT = timedelta(minutes=30)
 _MOST_SKIPPED = 50
 """How many skipped sagas a run passes on, so that they fit into a payload. One that is dropped stays a conflict."""
 
-_WORKER_WITHIN = timedelta(seconds=15)
 _POLL_SECONDS = 1.0
 _ENDS_SOON = {ResidualStatus.RETRYING, ResidualStatus.SECOND_CHECK}
 _PREVIEW_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
@@ -294,9 +294,9 @@ class RevocationJob:
 
     async def _preview_page(self, page: SelectionPage, given: RevocationJobInput) -> RevocationJobInput:
         """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
-        await self._scale_to_workers(len(page.sagas))
+        known = await preview_in_groups(page.sagas, at_once=await self._scale_to_workers(len(page.sagas)))
         previews_by_saga = await asyncio.gather(
-            *(self._in_slot(partial(_preview_undos, saga, {})) for saga in page.sagas)
+            *(self._in_slot(partial(_complete_previews, saga, known)) for saga in page.sagas)
         )
 
         predictor = RevocationPredictor(given.forecast)
@@ -400,11 +400,12 @@ class RevocationJob:
         if not await wait_until(is_continued, within=VALID_FOR, summary="stopped"):
             raise ApplicationError("it was stopped, and not continued within a day")
 
-    async def _scale_to_workers(self, sagas: int) -> None:
-        """Set the concurrency for a page of this many sagas."""
-        if sagas > _SAGAS_PER_WORKER:
-            workers = await _read(_COUNT_WORKERS, [], int)
-            self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER * max(workers, 1))
+    async def _scale_to_workers(self, sagas: int) -> int:
+        """Set the concurrency for a page of this many sagas, and return it."""
+        workers = await _read(_COUNT_WORKERS, [], int) if sagas > _SAGAS_PER_WORKER else 1
+        slots = _SAGAS_PER_WORKER * max(workers, 1)
+        self._slots = asyncio.Semaphore(slots)
+        return slots
 
     async def _in_slot[T](self, work: Callable[[], Awaitable[T]]) -> T:
         async with self._slots:
@@ -436,8 +437,13 @@ def _previewed(saga: SelectedSaga, preview: SagaPreview, undo_previews: Sequence
     return PreviewedSaga(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
+async def _complete_previews(saga: SelectedSaga, known: Mapping[PreviewInput, UndoPreview]) -> list[PreviewOrError]:
+    """Preview those undos of a saga that no group has."""
+    return [known.get(preview_input(saga, step)) or await _preview_undo(saga, step, {}, None) for step in saga.steps]
+
+
 async def _preview_undos(
-    saga: SelectedSaga, unreachable: dict[str, str], retry_until: datetime | None = None
+    saga: SelectedSaga, unreachable: dict[str, str], retry_until: datetime
 ) -> list[PreviewOrError]:
     """Preview a saga's undos. While one is retried, ``unreachable`` has its tool under the saga's id."""
     return [await _preview_undo(saga, step, unreachable, retry_until) for step in saga.steps]
@@ -454,12 +460,12 @@ async def _preview_undo(
     run_preview = partial(
         workflow.execute_activity,
         preview_name(step.tool),
-        PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
+        preview_input(saga, step),
         result_type=UndoPreview,
         summary=f"step {step.no} of {saga.id}",
         task_queue=saga.task_queue,
         # This job's own queue has a worker. Another application's may have none, and the preview would wait forever.
-        schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
+        schedule_to_start_timeout=None if is_own_queue else WORKER_WITHIN,
         start_to_close_timeout=CALL_TIMEOUT + MAX_RATE_WAIT,
         retry_policy=_PREVIEW_RETRIES,
     )

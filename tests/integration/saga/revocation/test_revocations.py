@@ -188,6 +188,30 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
     assert team.titles == ["first", "second"]
 
 
+def test_a_preview_of_many_sagas_has_the_outcome_of_each_despite_faults(own: Countermand) -> None:
+    outage: list[int] = []
+
+    def read(call: Call) -> Issue | None:
+        if call.args["number"] in outage:
+            outage.pop()
+            raise ConnectionResetError
+        return only(team.tracker.get(call.args["number"]), "title")
+
+    team = Team(own, read=read)
+    undone = [team.retitle(2, f"bad {number}") for number in range(5)]
+    spoiled = team.retitle(1, "bad")
+    undone += [team.retitle(2, f"worse {number}") for number in range(4)]
+    team.tracker.update(1, {"title": "theirs"})
+    outage += [1, 1]
+
+    preview = team.preview()
+
+    assert outcomes(preview) == dict.fromkeys(undone, "undo") | {spoiled: "conflict"}
+    assert not outage
+    team.confirm(preview)
+    assert team.titles == ["theirs", "second"]
+
+
 def test_a_job_waits_for_the_second_check_of_a_call_that_has_changed_nothing(own: Countermand) -> None:
     team = Team(own, lands_within=timedelta(seconds=1), visible_within=timedelta(seconds=1))
     team.retitle(1, "bad")
