@@ -10,12 +10,13 @@ import subprocess
 import uuid
 from collections import defaultdict
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import NamedTuple
 
 from project import COUNTERMAND, Rounds, main, run, run_batch, write_orders
 
-PAUSED = 7
-"""The exit code of a batch that has not finished."""
+INVALID = 2
+"""The exit code of a batch with an invalid row."""
 
 
 class Start(NamedTuple):
@@ -26,16 +27,18 @@ class Start(NamedTuple):
 
 
 def start(lines: int) -> Start:
-    file = write_orders(lines)
+    file = write_orders(lines - 1)
+    # The command reports an invalid row as soon as it has validated the whole file.
+    with Path(file).open("a", encoding="utf-8") as rows:
+        rows.write("invalid,#REF!\n")
     batch = uuid.uuid4().hex
     command = [*COUNTERMAND, "batch", "run", file, "--batch", batch, "--graph", "app:orders", "--limit", "1"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:  # noqa: S603 - our own command
         printed = {line: datetime.now(UTC) for line in process.stdout or ()}
         _, status, usage = os.wait4(process.pid, 0)
-    if os.waitstatus_to_exitcode(status) != PAUSED:
-        raise RuntimeError(f"the batch has not paused after its first line: {''.join(printed)}")
+    if os.waitstatus_to_exitcode(status) != INVALID:
+        raise RuntimeError(f"the batch has not ended as expected: {''.join(printed)}")
 
-    # The command shows the first requests as soon as it has validated the whole file.
     validated = min(time for line, time in printed.items() if line.startswith(f"{file}:"))
     (first,) = json.loads(run(*COUNTERMAND, "saga", "list", "--batch", batch, "--json"))
     return Start((datetime.fromisoformat(first["started"]) - validated).total_seconds(), usage.ru_maxrss / 1024)
