@@ -286,7 +286,7 @@ class LineReader:
         """The line of the next row, which keeps ``cells`` for the batch's result."""
         templates = self._wording.templates
         given_id = ""
-        fields: dict[str, object] = {"number": row.number, "text": "", "cells": cells}
+        fields: dict[str, object] = {"number": row.number, "cells": cells}
         try:
             # These come first, so that an invalid line can be corrected by its id, and erased with its user.
             given_id = self._filled(self._wording.id, row)
@@ -304,7 +304,9 @@ class LineReader:
         self._occurrences[content] += not given_id
         line_id = line_id_of(given_id) if given_id else default_id(content, self._occurrences[content])
         label = "" if given_id == line_id else _storable(given_id)
-        return BatchLine.model_validate({**fields, "id": line_id, "label": label})
+        # pydantic keeps the names of the given fields in a set, which takes 500 bytes more for more than four.
+        given = {name: value for name, value in (*fields.items(), ("label", label)) if value}
+        return BatchLine.model_validate({"text": "", **given, "id": line_id})
 
     def with_request_of(self, row: Row, line: BatchLine) -> BatchLine:
         """A line with the request that another form of its row gives."""

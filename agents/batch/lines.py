@@ -60,8 +60,8 @@ class BatchLine(FrozenModel):
     model: str | None = None
     max_attempts: int | None = None
     user: str | None = Field(default=None, pattern=ID_PATTERN, exclude_if=not_)
-    configurable: JsonObject = Field(default={}, exclude_if=not_)
-    context: JsonObject = Field(default={}, exclude_if=not_)
+    configurable: JsonObject = Field(default_factory=dict, exclude_if=not_)
+    context: JsonObject = Field(default_factory=dict, exclude_if=not_)
     known_as: str = Field(default="", exclude_if=not_)
     label: str = Field(default="", exclude_if=not_)
     cells: tuple[str, ...] = Field(default=(), exclude_if=not_)

@@ -1,6 +1,7 @@
 """Reads what the plan of a command depends on: the batch's lines, their sagas, and the other batches."""
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from temporalio.client import Client, WorkflowExecutionStatus
@@ -134,17 +135,15 @@ async def _new_items(client: Client, batch: KnownBatch, file: Sequence[BatchLine
     key = await records_of(client).word_key(client)
     recorded = {line_id for line_id, _ in await recorded_attempts(client, batch_id)}
 
-    def pseudonym_of(line: BatchLine) -> str:
+    def item_of(position: int, line: BatchLine) -> BatchItem:
+        item = partial(BatchItem, batch=batch_id, position=position, line=line, request=line.request_digest)
         # 0.6 had no pseudonyms. If a line's row was lost, only its id still leads to the record of its saga.
         if not line.has_default_id or line.id in recorded:
-            return ""
+            return item()
         # With the batch's id in it, nobody can test a guess by running it in a batch of their own.
-        return f"text-{key.pseudonym(f'{batch_id}/{line.id}')[:16]}"
+        return item(pseudonym=f"text-{key.pseudonym(f'{batch_id}/{line.id}')[:16]}")
 
-    added = [
-        BatchItem(batch=batch_id, position=at, line=line, request=line.request_digest, pseudonym=pseudonym_of(line))
-        for at, line in enumerate(lines, start=len(before))
-    ]
+    added = [item_of(position, line) for position, line in enumerate(lines, start=len(before))]
     # A database that was lost with its key gets its records back from Temporal.
     unknown = sorted(filter(DEFAULT_ID.fullmatch, recorded.difference(item.id for item in (*before, *added))))
     if unknown and any(item.pseudonym for item in added):

@@ -24,6 +24,9 @@ _WORDED_DATE = re.compile(
     rf"(?ai)^(?:(\d\d?)[ .-]{{1,2}})?({'|'.join(_MONTHS)})[a-z]{{0,6}}[ .-]{{1,2}}(?:(\d\d?),? )?(\d{{4}}|\d\d)\b"
 )
 _TIME = re.compile(r"(^| )(\d\d?):(\d\d)(:\d\d)?$")
+_MAY_CHANGE = re.compile(rf"(?is)[\s\d+-]|{'|'.join(_MONTHS)}|true|false|.*+(?:(?<=\s)|(?<=:\d\d))")
+"""Matches at least the cells that have a space around them, or that one of the patterns above changes."""
+
 _WORD = re.compile(r"\d+(?:[.,]\d+)?|\w+")
 
 
@@ -93,8 +96,13 @@ def _year(digits: str) -> str:
 
 
 def _respelled(sheet: Sheet, respell: Callable[[str], str]) -> Sheet:
+    """A file is respelled many times. So each distinct cell is read once, and an unchanged sheet is not copied."""
+    cells = {cell for row in sheet.rows for cell in row.cells if isinstance(cell, str) and _MAY_CHANGE.match(cell)}
+    changed = {cell: new for cell in cells if (new := respell(cell.strip())) != cell}
+    if not changed:
+        return sheet
     rows = [
-        Row(row.number, [respell(cell.strip()) if isinstance(cell, str) else cell for cell in row.cells])
+        Row(row.number, [changed.get(cell, cell) if isinstance(cell, str) else cell for cell in row.cells])
         for row in sheet.rows
     ]
     return Sheet(sheet.header, rows)

@@ -7,7 +7,7 @@ for duplicates takes the two for one. Any other line is known by its plain spell
 """
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import batched, product
@@ -78,15 +78,23 @@ def _readings_of(sheet: Sheet, file: BatchFile, wordings: Sequence[Wording]) -> 
     if not wordings:
         return own, {}
 
-    # The lines of 0.6 are known as they were written.
+    other_dates = [other for other in with_other_dates(sheet) if other != plain]
+    _, *other_wordings = distinct([file.wording, *wordings])
+    # The lines of 0.6 are known as they were written. In its own wording, the file has been read that way already.
     sheets = [plain] if is_plain else [plain, file.sheet]
-    sheets += [other for other in with_other_dates(sheet) if other != plain]
-    return own, _numbers_in_all([*product(sheets, distinct([file.wording, *wordings]))][1:])
+    written = {} if is_plain else {line.request_digest: line.number for line in _verbatim_lines(file)}
+    readings = [*product(sheets, other_wordings), *product(other_dates, [file.wording, *other_wordings])]
+    return own, written | _numbers_in_all(readings)
+
+
+def _verbatim_lines(file: BatchFile) -> Iterator[BatchLine]:
+    return (file.verbatim.get(line.number, line) for line in file.valid)
 
 
 def _in_other_locales(sheet: Sheet, file: BatchFile, wordings: Sequence[Wording]) -> dict[str, int]:
     """The same, for the other meanings of numbers such as 1,000. 0.7 has taken each such mark for a decimal one."""
-    if not wordings:
+    cells = (cell.strip() for row in file.sheet.rows for cell in row.cells if isinstance(cell, str))
+    if not wordings or not any(map(THOUSANDS_OR_THOUSANDTHS.fullmatch, cells)):
         return {}
     sheets: list[Sheet] = []
     for mark in "", ",", ".":
@@ -128,8 +136,7 @@ def _respelled_lines(stored: Sequence[BatchLine], file: BatchFile) -> dict[str, 
     if not stored:
         return {}
     requests = {_words_of(line): line.request_digest for line in stored}
-    verbatim = (file.verbatim.get(line.number, line) for line in file.valid)
-    return {requests[words]: line.number for line in verbatim if (words := _words_of(line)) in requests}
+    return {requests[words]: line.number for line in _verbatim_lines(file) if (words := _words_of(line)) in requests}
 
 
 def _words_of(line: BatchLine) -> tuple[str, ...]:
