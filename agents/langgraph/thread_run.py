@@ -134,25 +134,25 @@ class ThreadRun(WrappedGraphRun):
         await super()._pause_in_stream(caller)
         # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
         # count: it is raised again at once, while the answered tasks are still at work.
-        unanswered = self._resolver.claim.left_unanswered
+        unanswered = self._resolver.permit.left_unanswered
         is_new_pause = not unanswered or self.tracker.interrupt_ids - unanswered
         if is_new_pause and self._start.is_streamed:
-            await self._release_claim(None, caller)
+            await self._release_permit(None, caller)
 
     @override
     async def end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
         try:
             return await super().end(error, caller)
         finally:
-            await self._release_claim(error, caller)
+            await self._release_permit(error, caller)
 
-    async def _release_claim(self, error: BaseException | None, caller: WaitingCaller) -> None:
+    async def _release_permit(self, error: BaseException | None, caller: WaitingCaller) -> None:
         """Unblock the other runs that are waiting to resume the same checkpoint."""
         transaction = self.transaction
         # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
         was_used = self._has_begun and not is_pause(error)
         has_failed = bool(error or transaction.state.failure) or transaction.run_state.requested_outcome.is_rollback
-        await self._resolver.claim.release(
+        await self._resolver.permit.release(
             caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
         )
 

@@ -36,7 +36,7 @@ class TransactionBlock:
         key = options.idempotency_key
         self._key = None if key is None else check_key(key)
         if key is not None and callable(options.principal):
-            # Each principal has its own keys, so claiming the key on entry needs the principal. But such a function
+            # Each principal has its own keys, so using the key on entry needs the principal. But such a function
             # reads the principal from LangGraph's ``Runtime``, which exists only once a graph runs in the block.
             raise TypeError(
                 "a block with an idempotency_key can't take a function as its principal: pass Principal(user=...)"
@@ -47,7 +47,7 @@ class TransactionBlock:
         outer = current_scope()
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             self._scope = outer.nested(options)
-            # Any key is that of the outer block, which has claimed it.
+            # Any key is that of the outer block, which has used it.
             self._key = None
         else:
             self._scope = CallScope(begin(options), options)
@@ -98,18 +98,18 @@ class TransactionBlock:
 
     def __enter__(self) -> Self:
         if self._key is not None:
-            SyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
+            SyncCaller(self._transaction.engine.submit, partial(self._use_key, self._key)).wait()
         return self._enter()
 
-    async def _claim(self, key: str, caller: WaitingCaller) -> None:
-        """Claim the idempotency key for this saga, or find the earlier saga that has it."""
+    async def _use_key(self, key: str, caller: WaitingCaller) -> None:
+        """Use the idempotency key for this saga, or find the earlier saga that has it."""
         transaction = self._transaction
         given = transaction.options.principal
         principal = given if isinstance(given, Principal) else ANONYMOUS
         # A repeat of a run must have the same input. A block has no input, so the constant "block" stands for it, and
         # the calls of a repeat are compared one by one instead.
         request = IdempotentRequest(key, transaction.engine.task_queue, principal, "block")
-        await transaction.claim(request, _why_not_continue, caller)
+        await transaction.use_key(request, _why_not_continue, caller)
         if transaction.request.has_taken_over:
             transaction.calls.block_started_again()
         original_outcome = transaction.request.original_outcome
@@ -123,7 +123,7 @@ class TransactionBlock:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
         self._entered = True
-        # A block that is entered twice must not claim its key again before it gets here.
+        # A block that is entered twice must not use its key again before it gets here.
         self._key = None
         self._enclosing_scope = block_scope.get()
         if self._scope.outer:
@@ -140,7 +140,7 @@ class TransactionBlock:
 
     async def __aenter__(self) -> Self:
         if self._key is not None:
-            await AsyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
+            await AsyncCaller(self._transaction.engine.submit, partial(self._use_key, self._key)).wait()
         return self._enter()
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:

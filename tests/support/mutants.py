@@ -56,7 +56,7 @@ def keep_the_drawn_number(_real, _numbering, drawn):
 
 def hold_nothing(real, record, **options):
     real(record, **options)
-    record.held_by = ()
+    record.stored_in = ()
 
 
 def cut_off_events(real, caller):

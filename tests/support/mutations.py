@@ -42,7 +42,7 @@ AGENTS = {
         0, Change("agents/langgraph/task_positions.py", "is_replaced", mutants.replace_siblings_too)
     ),
     "any equal call is a repeat": SeedMutation(27, Change(_TABLE, "_may_take", mutants.take_a_call_in_use)),
-    "a lost effect is committed": SeedMutation(202, Change(_TABLE, "CallTable.lost_effects", returning([]))),
+    "an unclaimed effect is committed": SeedMutation(202, Change(_TABLE, "CallTable.unclaimed_effects", returning([]))),
     "a refused call is committed": SeedMutation(
         13, Change("agents/langgraph/transaction/commit.py", "_why_refused", returning(None))
     ),
@@ -53,7 +53,7 @@ AGENTS = {
         77, Change(_CHILDREN, "ChildTaskNumbering._begin_series", mutants.keep_the_drawn_number)
     ),
     "a stored result holds no call": SeedMutation(
-        77, Change("agents/langgraph/table/rows.py", "CallRecord.set_aside", mutants.hold_nothing)
+        77, Change("agents/langgraph/table/rows.py", "CallRecord.unclaim", mutants.hold_nothing)
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274, Change(_TABLE, "CallTable.code_failed", returning(None))

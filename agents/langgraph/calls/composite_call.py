@@ -21,7 +21,7 @@ def track_composite_call(
         # A middleware may repeat a call that has succeeded. Its inner calls must then get their earlier results.
         for earlier in calls.calls_in_superstep(task.position, call.call_id):
             if earlier.position == task.position:
-                earlier.abandon()
+                earlier.unclaim_for_good()
 
     site = CallSite(task.position, by_model=call.call_id is not None, only_call=is_only_call)
     record = calls.enter(site, call.tool.name, args)

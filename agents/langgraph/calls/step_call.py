@@ -135,8 +135,8 @@ class StepCall:
         self._made = self._record.made
         self._describe(self._record, args, excused=excused)
 
-        # If a runnable around the call fails, its retry or its fallback may claim the call.
-        task.on_failure.append((invocation.parent_run_id, self._record.abandon))
+        # If a runnable around the call fails, its retry or its fallback may take the call.
+        task.on_failure.append((invocation.parent_run_id, self._record.unclaim_for_good))
         self._questions = task.questions.enter(self._record, is_repeat=self._is_repeat, turn=self._turn_to_ask())
         self._code = ToolRunner(transaction, invocation, self._questions)
         self._reply = SagaReply()
@@ -189,7 +189,7 @@ class StepCall:
             # The caller was cancelled, but the effect may still land. Only a repeat of the call can account for it.
             record.expect_effect()
             if self._is_latest:
-                record.abandon()
+                record.unclaim_for_good()
             raise
         finally:
             if self._is_latest:
@@ -229,7 +229,7 @@ class StepCall:
 
     @property
     def _is_latest(self) -> bool:
-        """Whether no repeat has claimed the call. After a node's timeout, its retry may come before this one ends."""
+        """Whether no repeat has taken the call. After a node's timeout, its retry may come before this one ends."""
         return self._record.made is self._made
 
     async def run(self, caller: WaitingCaller) -> None:

@@ -11,9 +11,10 @@ calls are interchangeable, so nobody needs to know which is whose retry::
 Whoever takes a call, the effects equal the results in use once none is unclaimed. ``docs/reference/repeats.md`` has the
 rules.
 
-A result is either lost for good, or only set aside: LangGraph may have stored it within a ``@task`` or a subgraph, and
-may give it back without another call. A graph is named by ``parent``, the position of the task that runs it, and
-``graph``.
+LangGraph may have stored an unclaimed result within a ``@task`` or a subgraph, and may give it back without another
+call. If it can't, the call is unclaimed for good.
+
+A graph is named by ``parent``, the position of the task that runs it, and ``graph``.
 """
 
 import threading
@@ -76,31 +77,31 @@ class CallTable:
         superstep = (*position[:-1], position[-1]._replace(path=""))
         with self.lock:
             self.running_tasks.add(position)
-            affected = [record for record in self.records if record.position >= superstep or record.held_by]
+            affected = [record for record in self.records if record.position >= superstep or record.stored_in]
             if not affected:
                 return
             self.go_back(position[:-1], position[-1].graph, position[-1].step + 1)
-            self._lose(partial(is_replaced, by=position))
-            # The task may now make a lost call in another of its graphs, as when it need not retry one any more.
+            self._unclaim_for_good(partial(is_replaced, by=position))
+            # The task may now make an unclaimed call in another of its graphs, as when it need not retry one any more.
             self.share(partial(is_replaced, by=position), position)
-            self._set_aside(partial(is_below, task=position))
+            self._unclaim(partial(is_below, task=position))
             # Until an error handler returns, a resumed run may go back to its node.
             self.code_failed(partial(is_handled, by=position))
 
     def block_started_again(self) -> None:
         """Unclaim all calls, because the code of their block runs from its start."""
         with self.lock:
-            self._lose(lambda _position: True)
+            self._unclaim_for_good(lambda _position: True)
 
     def task_failed(self, position: TaskPosition) -> None:
         """Unclaim all calls within a task. LangGraph stores no result of the task itself."""
         with self.lock:
             self.code_failed(partial(is_below, task=position))
-            self._forget_holders(lambda holder: holder == position)
+            self._forget_stored(lambda task: task == position)
 
     def task_returned(self, position: TaskPosition) -> None:
-        """Record that a task will not run again, so that LangGraph gives back nothing which was set aside within it."""
-        self._forget_holders(lambda holder: is_below(holder, position) or is_handled(holder, by=position))
+        """Record that a task will not run again, so that LangGraph gives back nothing that was stored within it."""
+        self._forget_stored(lambda task: is_below(task, position) or is_handled(task, by=position))
 
     def task_stopped(self, position: TaskPosition) -> None:
         """Record that a task's code has returned, paused or failed."""
@@ -108,7 +109,7 @@ class CallTable:
 
     def code_failed(self, failed: Tasks) -> None:
         """Unclaim the calls of some tasks, whose refusals still count unless they are tried again."""
-        self._set_aside(failed, has_failed=True)
+        self._unclaim(failed, has_failed=True)
 
     def graph_failed(self, parent: TaskPosition, graph: str, *, has_returned: bool = False) -> None:
         """Unclaim the calls of a graph that has failed, or that ``has_returned`` before its work was done."""
@@ -117,7 +118,7 @@ class CallTable:
             self.code_failed(within)
             self.share(within, parent)
             if has_returned:
-                self._forget_holders(within)
+                self._forget_stored(within)
 
     def graph_returned(self, parent: TaskPosition, graph: str, *, since: datetime) -> None:
         """Record that a subgraph has reached its end, with the calls that it has made ``since`` its start."""
@@ -136,24 +137,27 @@ class CallTable:
             for record in self.calls_within(parent, graph):
                 if record.returned_to == len(parent) and is_from_step(record.position, parent, graph, step):
                     record.returned_to = None
-                    record.set_aside()
+                    record.unclaim()
                     record.share_within(parent)
 
     def go_back(self, parent: TaskPosition, graph: str, step: int) -> None:
         """Unclaim the calls from a superstep on. A graph that plans it again may divide its work differently."""
-        is_lost = partial(is_from_step, parent=parent, graph=graph, step=step)
+        is_replanned = partial(is_from_step, parent=parent, graph=graph, step=step)
         with self.lock:
-            self._lose(is_lost)
-            self.share(is_lost, parent)
+            self._unclaim_for_good(is_replanned)
+            self.share(is_replanned, parent)
 
-    def result_dropped(self, record: CallRecord) -> None:
+    def result_unread(self, record: CallRecord) -> None:
         """Unclaim a call whose result nothing in the run has read, although nothing has failed."""
         with self.lock:
-            record.abandon()
-            record.dropped = True
+            record.unclaim_for_good()
+            record.was_unread = True
 
     def share(self, tasks: Tasks, parent: TaskPosition, *, are_replaced: bool = False) -> None:
-        """Let any code within ``parent`` take the unclaimed calls of some tasks, which won't come back for them.
+        """Let any code within ``parent`` take the unclaimed calls of some tasks, which will not run again.
+
+        Say a subagent has booked a seat and failed, and its parent starts another that books the same seat. Without
+        this, the second would count as a parallel branch, and book again.
 
         If those tasks ``are_replaced`` by a new start of that code, their refusals no longer count.
         """
@@ -164,22 +168,22 @@ class CallTable:
                     record.has_failed &= not are_replaced
 
     def give_back(self, stored: Tasks) -> CallRecord | None:
-        """Claim the calls in the stored results of some tasks, since the graph is about to use those results.
+        """Let some tasks take the calls in their stored results, since the graph is about to use those results.
 
         Returns:
             One of those calls that another task has taken meanwhile, if there is any. The graph would then count two
             effects where there is one.
         """
-        claimed_twice = None
+        taken_twice = None
         with self.lock:
             for record in self.records:
-                holders = [*filter(stored, record.held_by)]
-                if holders and record.unclaimed:
-                    record.claim(holders[-1])
-                    self._claim_refusals_before(record)
-                elif holders and not stored(record.position):
-                    claimed_twice = record
-        return claimed_twice
+                storing = [*filter(stored, record.stored_in)]
+                if storing and record.unclaimed:
+                    record.take(storing[-1])
+                    self._take_refusals_before(record)
+                elif storing and not stored(record.position):
+                    taken_twice = record
+        return taken_twice
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
         """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
@@ -199,26 +203,26 @@ class CallTable:
 
             for record in self.records:
                 record.position = moved(record.position)
-                record.held_by = tuple(map(moved, record.held_by))
+                record.stored_in = tuple(map(moved, record.stored_in))
 
-    def _set_aside(self, tasks: Tasks, *, has_failed: bool = False) -> None:
+    def _unclaim(self, tasks: Tasks, *, has_failed: bool = False) -> None:
         with self.lock:
             for record in self.records:
                 if tasks(record.position):
-                    record.set_aside(has_failed=has_failed)
+                    record.unclaim(has_failed=has_failed)
 
-    def _lose(self, tasks: Tasks) -> None:
+    def _unclaim_for_good(self, tasks: Tasks) -> None:
         for record in self.records:
             if tasks(record.position):
                 record.unclaimed = True
                 record.has_failed = False
-        self._forget_holders(tasks)
+        self._forget_stored(tasks)
 
-    def _forget_holders(self, tasks: Tasks) -> None:
+    def _forget_stored(self, tasks: Tasks) -> None:
         with self.lock:
             for record in self.records:
-                if record.held_by:
-                    record.held_by = tuple(holder for holder in record.held_by if not tasks(holder))
+                if record.stored_in:
+                    record.stored_in = tuple(task for task in record.stored_in if not tasks(task))
 
     # How calls are made and taken.
 
@@ -242,14 +246,17 @@ class CallTable:
                 record = self._add(site, tool, args, fingerprint)
             else:
                 record.repeat(site.position, replays_refusal=self.is_final(record))
-            self._claim_refusals_before(record)
+            self._take_refusals_before(record)
             return record
 
-    def _claim_refusals_before(self, call: CallRecord) -> None:
-        """Claim the refusals to which a call reacts. They may have ended a ``@task``, but its caller has gone on."""
+    def _take_refusals_before(self, call: CallRecord) -> None:
+        """Count the refusals to which a call reacts as known to the graph again.
+
+        A refusal that ends a ``@task`` becomes unclaimed with it. A call that reacts shows that its caller has read it.
+        """
         for refused in self.refused_calls():
             if refused.identity in call.preceding.refused:
-                refused.claim(refused.position)
+                refused.take(refused.position)
 
     def is_final(self, refused: CallRecord) -> bool:
         """Whether a repeat gets a call's refusal again, because its code has gone on to another effect.
@@ -259,10 +266,10 @@ class CallTable:
         if not refused.refusal or refused.done:
             return False
         later = self.records[self.records.index(refused) + 1 :]
-        lost = (each for each in later if each.unclaimed and each.may_have_effect)
+        unclaimed = (each for each in later if each.unclaimed and each.may_have_effect)
         return refused.is_from_earlier_turn or any(
             refused.identity in each.preceding.refused or not are_parallel(refused.branch, each.position)
-            for each in lost
+            for each in unclaimed
         )
 
     def match_request(
@@ -297,7 +304,7 @@ class CallTable:
             # It has a row if it has asked for an approval before a pause. No retry may take that any more.
             asked = (each for each in self.records if each.tool == tool and call_id in each.call_ids and not each.done)
             record = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args, fingerprint_of(args))
-            record.claim(position)
+            record.take(position)
             record.add_id(call_id)
             return record
 
@@ -309,7 +316,7 @@ class CallTable:
         with self.lock:
             record = self._add(CallSite(position), tool, args, fingerprint_of(args))
             record.refuse(refusal)
-            record.set_aside()
+            record.unclaim()
 
     def _add(self, site: CallSite, tool: str, args: JsonObject | None, fingerprint: str) -> CallRecord:
         # It is not random, so that two processes which resume one checkpoint agree on it.
@@ -326,7 +333,9 @@ class CallTable:
             made=datetime.now(UTC),
             running=True,
         )
-        skipped = [effect.identity for effect in self.lost_effects() if not are_parallel(site.position, effect.branch)]
+        skipped = [
+            effect.identity for effect in self.unclaimed_effects() if not are_parallel(site.position, effect.branch)
+        ]
         preceding = link_to_refusals(record, site, self.refused_calls())
         record.preceding = preceding.model_copy(update={"skipped": tuple(skipped)})
         self.records.append(record)
@@ -348,7 +357,7 @@ class CallTable:
         Say a retried node pays again with a new timestamp. If the run ``is_strict``, the first payment stays unclaimed,
         and both are undone. That is impossible from the pivot on, and with a ``rollback`` option that keeps effects.
         """
-        skipped = [effect for effect in self.lost_effects() if effect.identity in call.preceding.skipped]
+        skipped = [effect for effect in self.unclaimed_effects() if effect.identity in call.preceding.skipped]
         if not skipped:
             return None
         if not is_strict:
@@ -399,7 +408,7 @@ class CallTable:
         """The calls with an effect for which this run is responsible, without those of earlier sagas that it reuses."""
         return [record for record in self.records if record.is_own_effect]
 
-    def lost_effects(self) -> list[CallRecord]:
+    def unclaimed_effects(self) -> list[CallRecord]:
         """The unclaimed effects. The graph knows nothing of them, so its run must not commit."""
         with self.lock:
             return [record for record in self.records if record.unclaimed and record.is_own_effect]

@@ -5,8 +5,14 @@ A call's ``status`` says what is known of its effect::
     NO_EFFECT ──expect_effect()──► MAY_LAND ──record_reply()──► HAS_RESULT, or back to NO_EFFECT
         └────────────────────record_reply()─────────────────────────┘
 
-Whether it is ``running``, ``unclaimed`` or ``superseded`` is independent of that. So a call can be unclaimed and
-running at once: its node has timed out, and the call's reply is still on its way.
+These four words are independent of that status, and of each other::
+
+    running      a caller in this process waits for the call
+    unclaimed    the graph no longer has its result, so an equal call may ``take`` it
+    shared       any code within a task may take it, and not only the branch that has made it
+    superseded   it does not count at the run's end
+
+So a call can be unclaimed and running at once: its node has timed out, and the call's reply is still on its way.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -187,11 +193,11 @@ class CallRecord(BaseModel):
             done before, or its refusal was tried again, or was judged by an earlier saga.
         committed_in: The earlier saga that has the call's result, if it is not this run's own.
         is_from_earlier_turn: The call precedes a pause that has committed, and the paused task may repeat it.
-        position: The task that made or claimed the call last.
+        position: The task that has made or taken the call last.
         unclaimed: The graph no longer has the call's result, so an equal call may take it.
         has_failed: It is unclaimed because its code has failed, and has not started again.
-        dropped: It is unclaimed although nothing has failed, as after a handoff in the same message.
-        held_by: The positions at which it was set aside. LangGraph may give back what it has stored for those tasks.
+        was_unread: It is unclaimed because nothing has read its result, as after a handoff in the same message.
+        stored_in: The tasks whose stored results may include it. LangGraph may give those back without another call.
         shared_within: The depth of the task whose whole code may take the call. See ``branch``.
         returned_to: The depth of the task to which the call's subgraph has returned.
     """
@@ -236,8 +242,8 @@ class CallRecord(BaseModel):
     position: TaskPosition
     unclaimed: bool = Field(default=False, alias="released")
     has_failed: bool = False
-    dropped: bool = False
-    held_by: tuple[TaskPosition, ...] = ()
+    was_unread: bool = Field(default=False, alias="dropped")
+    stored_in: tuple[TaskPosition, ...] = Field(default=(), alias="held_by")
     shared_within: int | None = Field(default=None, alias="rewound_depth")
     returned_to: int | None = None
 
@@ -330,7 +336,7 @@ class CallRecord(BaseModel):
             )
         self.digests = self.digests.model_copy(update={"state": self.digests.state | state})
 
-    def take(self, decisions: Mapping[str, ApprovalAnswer]) -> None:
+    def take_decision(self, decisions: Mapping[str, ApprovalAnswer]) -> None:
         """Take the decision on this call's latest approval request from a resumed run's ``decisions``, by interrupt id.
 
         Only the first decision on a request counts, so a repeated resume can't turn a rejection into an approval.
@@ -379,7 +385,10 @@ class CallRecord(BaseModel):
         return self.model_dump(mode="json", exclude_defaults=True)
 
     def settled_by(self, saga_id: str) -> Self:
-        """A copy for a later saga, which gets the call's result from this one, and does not judge its refusal again."""
+        """A copy of the row for a later saga of the same thread.
+
+        That saga reuses the call's result, which stays the effect of ``saga_id``. It does not judge a refusal again.
+        """
         if self.done:
             return self.model_copy(update={"committed_in": self.committed_in or saga_id})
         return self.model_copy(update={"superseded": True})
@@ -389,7 +398,7 @@ class CallRecord(BaseModel):
         self.replays_refusal = replays_refusal
         # Otherwise the repeat has an outcome of its own, which decides again whether the call counts.
         self.superseded &= replays_refusal
-        self.claim(position)
+        self.take(position)
         self.returned_to = None
         self.running = True
         self.made = datetime.now(UTC)
@@ -403,7 +412,7 @@ class CallRecord(BaseModel):
         """Record the saga's reply. A call that has interrupted its run has neither a result nor a refusal."""
         if has_result and self.refusal:
             # The call was refused before. The stored results of other tasks have that refusal, and not this effect.
-            self.held_by = ()
+            self.stored_in = ()
         self.status = CallStatus.HAS_RESULT if has_result else CallStatus.NO_EFFECT
         self.refusal = refusal
         self.has_invalid_id = has_invalid_id
@@ -423,7 +432,7 @@ class CallRecord(BaseModel):
         if call_id is not None and call_id not in self.call_ids:
             self.call_ids = (*self.call_ids, call_id)
 
-    def claim(self, position: TaskPosition) -> None:
+    def take(self, position: TaskPosition) -> None:
         """Record that the task at a position makes the call now, or has a stored result which includes it."""
         if without_numbers(position) != without_numbers(self.position):
             # Another task takes the call over. It never received the tool's resume values, so it has none to skip.
@@ -433,22 +442,25 @@ class CallRecord(BaseModel):
             self.returned_to = None
         self.position = position
         self.shared_within = None
-        self.unclaimed = self.has_failed = self.dropped = False
+        self.unclaimed = self.has_failed = self.was_unread = False
 
-    def set_aside(self, *, has_failed: bool = False) -> None:
-        """Unclaim the call, whose task may have stored its result."""
+    def unclaim(self, *, has_failed: bool = False) -> None:
+        """Record that the graph no longer has the result. The call's task may have stored it, and give it back."""
         if not self.unclaimed:
-            self.held_by = tuple(dict.fromkeys((*self.held_by, self.position)))
+            self.stored_in = tuple(dict.fromkeys((*self.stored_in, self.position)))
             self.unclaimed = True
             self.has_failed = has_failed
 
-    def abandon(self) -> None:
+    def unclaim_for_good(self) -> None:
         """Unclaim the call, because the code around it has failed, and will store no result."""
-        self.set_aside(has_failed=True)
-        self.held_by = tuple(holder for holder in self.held_by if holder != self.position)
+        self.unclaim(has_failed=True)
+        self.stored_in = tuple(task for task in self.stored_in if task != self.position)
 
     def share_within(self, parent: TaskPosition) -> None:
-        """Let any code within a task around the call take it."""
+        """Let any code within ``parent``, a task around the call, take it.
+
+        Otherwise only the call's own branch may, since two parallel branches that each book a seat want two seats.
+        """
         self.shared_within = min(len(parent), len(self.branch))
 
 

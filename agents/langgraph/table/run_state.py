@@ -101,7 +101,7 @@ class RunState:
         """Whether the saga lacks something that decides about a commit, and that no checkpoint shows.
 
         It has to learn that before the run's next checkpoint. Otherwise a run that continues from there after a crash
-        could commit unfinished work, repeat a lost call, or give an answer to another call than the one that has
+        could commit unfinished work, repeat an unclaimed call, or give an answer to another call than the one that has
         asked. While all calls succeed, this stays False.
         """
         return self.objections() != self._sent_objections
@@ -115,10 +115,17 @@ class RunState:
         """A snapshot of all that could prevent a commit, and of which calls have asked questions."""
         with self.calls.lock:
             refused = [record.identity for record in self.calls.records if record.refusal and record.is_refused]
-            lost = [record.identity for record in self.calls.lost_effects()]
+            unclaimed = [record.identity for record in self.calls.unclaimed_effects()]
             unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
             answers = [(record.identity, record.answers) for record in self.calls.records if record.answers]
-            return refused, lost, answers, unfinished, self.calls.matched_by_task, self.requested_outcome.model_copy()
+            return (
+                refused,
+                unclaimed,
+                answers,
+                unfinished,
+                self.calls.matched_by_task,
+                self.requested_outcome.model_copy(),
+            )
 
     # Reading.
 
@@ -149,7 +156,7 @@ class RunState:
     def offer(self, progress: ResumeState, saga_id: str) -> None:
         """Add the effects of a saga that another branch of the thread has committed, so that equal calls take them."""
         for record in self._new(self.of(progress).calls.effects()):
-            offered = {"unclaimed": True, "held_by": (), "shared_within": 0}
+            offered = {"unclaimed": True, "stored_in": (), "shared_within": 0}
             self.calls.records.append(record.settled_by(saga_id).model_copy(update=offered))
 
     def add_calls_of_other_run(self, progress: ResumeState) -> None:

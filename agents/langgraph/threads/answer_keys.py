@@ -14,7 +14,7 @@ Each key has a checkpoint namespace of its own, so that answers which arrive tog
 from dataclasses import dataclass
 
 from countermand.agents.langgraph.internals import names_interrupts
-from countermand.agents.langgraph.threads.claim_log import ResumeClaimLog
+from countermand.agents.langgraph.threads.permit_log import PermitLog
 from countermand.agents.langgraph.threads.saga_markers import new_marker
 from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread, StartingCheckpoint
 from countermand.saga.client.loop_bridge import WaitingCaller
@@ -56,7 +56,7 @@ class AnswerKeys:
         turn = f"{self.origin.checkpoint_id} {self.origin.revisions} {self.origin.edits}"
         interrupts = () if names_interrupts(self.input) else self.origin.interrupts
         # LangGraph 1.2.9 gives all interrupts of one task the same id, so the later ones are counted.
-        later = range(ResumeClaimLog.of(self.origin.writes).questions_asked_again)
+        later = range(PermitLog.of(self.origin.writes).questions_asked_again)
         return {turn, *(interrupt.id for interrupt in interrupts), *map(str, later)}
 
 

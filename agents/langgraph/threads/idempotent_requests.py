@@ -139,7 +139,7 @@ class RequestDeduplicator:
         if keys and await self._resumes(keys, request, caller):
             await self._resume_once(keys, request, caller)
         elif request is not None:
-            await transaction.claim(request, partial(self._why_not_continue, caller), caller)
+            await transaction.use_key(request, partial(self._why_not_continue, caller), caller)
             if origin and origin.saga_ref.has_ended_turn:
                 self.resumed_by.append(_name_of_message(request))
 

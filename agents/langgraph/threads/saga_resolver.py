@@ -49,7 +49,7 @@ from countermand.agents.langgraph.threads.branches import (
 from countermand.agents.langgraph.threads.idempotent_requests import RequestDeduplicator, RunArguments
 from countermand.agents.langgraph.threads.previous_saga import awaits_provider, catch_up, is_open, resume
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_release, check_tools
-from countermand.agents.langgraph.threads.resume_claims import ResumeClaim
+from countermand.agents.langgraph.threads.resume_permits import ResumePermit
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
 from countermand.agents.langgraph.threads.session_limit import SessionLimitCheck
 from countermand.agents.langgraph.threads.taint_store import TaintStore
@@ -85,7 +85,7 @@ class SagaResolver:
     Attributes:
         input: The input to run the graph with. ``join`` may add notices, or the interrupt id of a resume value.
         config: The config to run the graph with, which has the saga ref once the run has joined.
-        claim: Keeps other runs from answering the interrupts that this run answers.
+        permit: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
         updater: Tells the thread how the transaction has ended; None until the run has joined.
         new_notices: For the run's reply: the rollbacks of earlier sagas of which no reply has told.
@@ -113,7 +113,7 @@ class SagaResolver:
         self.answers = TakenAnswers()
         self.limit_check: SessionLimitCheck | None = None
         self._transaction = tracker.countermand_scope.transaction
-        self.claim = ResumeClaim(self._transaction, thread, start.input)
+        self.permit = ResumePermit(self._transaction, thread, start.input)
         self._tracker = tracker
         self._deduplicator = deduplicator
         self._taint_store = taint_store
@@ -171,7 +171,7 @@ class SagaResolver:
             # That run has made the fork, whose checkpoints are the newest.
             self.thread.checkpoint_id = None
             self.config = without_checkpoint(self.config)
-        self.input = self.claim.take_over(head)
+        self.input = self.permit.take_over(head)
         transaction.earlier.inherit(head.saga_ref.earlier)
         # It may have died before it could tell which of its paused tasks have continued.
         transaction.run_state.unfinished.dismiss_waiting(head.saga_ref.run)
@@ -219,12 +219,12 @@ class SagaResolver:
         if origin and self._is_resuming:
             has_key = self._deduplicator.has_answer_key
             try:
-                first = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga, has_key=has_key)
+                first = await self.permit.acquire(origin, caller, has_sagas=self._may_meet_saga, has_key=has_key)
             except AnswerConflict as conflict:
                 await self._deduplicator.remember_conflict(conflict, caller)
                 raise
             transaction.request.repeats(first)
-            self.input = self.claim.input
+            self.input = self.permit.input
         await self._deduplicator.remember_answer(caller)
         if transaction.request.original_outcome:
             return
@@ -463,7 +463,7 @@ class SagaResolver:
 
         saga_ref = await self._continue(origin, caller)
         self.answers = await take_answers(transaction, decisions)
-        self.claim.decides_nothing = self.answers.decide_nothing
+        self.permit.decides_nothing = self.answers.decide_nothing
 
         if names_interrupts(self.input):
             self.input = without_stale_resume_values(self.input, origin.interrupts)
@@ -604,8 +604,8 @@ class SagaResolver:
         transaction = self._transaction
         left_unresolved = [report.id for report, _ in fork.notices if is_unresolved(report)]
         answered_at = before.answered_at if self._is_resuming else ()
-        if self.claim.checkpoint:
-            answered_at = without_repeats(*answered_at, self.claim.checkpoint)
+        if self.permit.checkpoint:
+            answered_at = without_repeats(*answered_at, self.permit.checkpoint)
         return CheckpointSagaRef(
             saga=transaction.saga_client.id,
             run=self._tracker.root.name,

@@ -483,11 +483,11 @@ class ChildTaskNumbering:
     def _reach(self, is_reached: Callable[[ChildTaskId], bool]) -> None:
         """Give back the calls of the children that the task runs, or whose stored results it uses."""
         # No code will use the result of a left-over task, so its children must not take calls away from a retry.
-        claimed_twice = None if self._attempt.task.is_left_over else self._calls.give_back(self._within(is_reached))
-        if claimed_twice:
+        taken_twice = None if self._attempt.task.is_left_over else self._calls.give_back(self._within(is_reached))
+        if taken_twice:
             self._transaction.fail(
                 CountermandError(
-                    f"two parts of the run count on one call of {claimed_twice.description}: one has made it before a "
+                    f"two parts of the run count on one call of {taken_twice.description}: one has made it before a "
                     "failure, and the other was taken for its retry. Give each of the two calls an argument of its own"
                 )
             )

@@ -181,7 +181,7 @@ class CompletionTracker:
             effects = self._effects_of(stopped)
             if is_same_work and all(effect.is_answered_in(prompt) for effect in effects):
                 for effect in effects:
-                    effect.claim(effect.position)
+                    effect.take(effect.position)
 
     def _effects_of(self, graph: TrackedGraphRun) -> list[CallRecord]:
         return [effect for effect in self._calls.effects() if is_within(effect.position, graph.parent, graph.name)]
@@ -507,7 +507,7 @@ class CompletionTracker:
             return
         for record in self._calls.calls_in_superstep(agent_node.position, answer.tool_call_id):
             if record.has_result and not record.superseded and record.position == agent_node.position:
-                self._calls.result_dropped(record)
+                self._calls.result_unread(record)
 
     def _check_not_denied(self, agent_node: AgentNode, answer: ToolMessage) -> None:
         """Fail the run if a node that passes on no ids has made a call which the thread had answered before."""

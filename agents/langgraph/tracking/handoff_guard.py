@@ -181,7 +181,7 @@ class HandoffGuard:
             is_unread = record.position[depth].step == graph.step and passed_on.isdisjoint(record.call_ids)
             is_senders_call = any(is_below(record.position, each.agent_node.position) for each in senders)
             if is_unread and (has_dropped_siblings or not is_senders_call):
-                self._calls.result_dropped(record)
+                self._calls.result_unread(record)
 
 
 def is_handoff_back(message: ToolMessage) -> bool:

@@ -290,21 +290,23 @@ def find_incomplete_work(transaction: Transaction) -> RollbackCause | None:
         return _STOPPED
     if cause := why_unfinished(transaction.run_state):
         return cause
-    if lost := calls.lost_effects():
-        if lost[0].dropped:
-            message = f"a middleware or a handoff has dropped the result of {lost[0].tool}, which was not called again"
+    if unclaimed := calls.unclaimed_effects():
+        if unclaimed[0].was_unread:
+            message = (
+                f"a middleware or a handoff has dropped the result of {unclaimed[0].tool}, which was not called again"
+            )
             advice = "list a handoff tool in wrap(reads=[...]), so that the model reads the other results first"
             return RollbackCause(kind=CauseKind.NOT_COMMITTED, message=message, advice=advice)
-        message = f"the part of the run that called {lost[0].tool} failed, or was repeated without that call"
-        advice = _advice_on_lost_effects(transaction.run_state)
+        message = f"the part of the run that called {unclaimed[0].tool} failed, or was repeated without that call"
+        advice = _advice_on_unclaimed_effects(transaction.run_state)
         return RollbackCause(kind=CauseKind.NOT_COMMITTED, message=message, advice=advice)
     return None
 
 
-def _advice_on_lost_effects(run_state: RunState) -> str:
-    """Suggest ``may_end_early`` if the lost effects are those of an agent that has stopped early and was run again."""
+def _advice_on_unclaimed_effects(run_state: RunState) -> str:
+    """Suggest ``may_end_early`` if an agent has left the unclaimed effects: it has stopped early, and run again."""
     for stop in run_state.unfinished.continued:
-        if any(stop.is_in_graph_of(record.position) for record in run_state.calls.lost_effects()):
+        if any(stop.is_in_graph_of(record.position) for record in run_state.calls.unclaimed_effects()):
             return f"{stop.reason}; {stop.advice}"
     return ""
 

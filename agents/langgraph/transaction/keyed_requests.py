@@ -121,7 +121,7 @@ class KeyedRequest:
     """What a transaction knows of other deliveries of its request.
 
     Attributes:
-        key: The idempotency key that the transaction has claimed, if any.
+        key: The idempotency key that the transaction has used, if any.
         original_outcome: If this delivery is a repeat, the outcome of the first. The transaction then makes no call.
         answer: What a later delivery will get.
         has_taken_over: Whether this delivery continues the run of an earlier one, which has died.
@@ -132,8 +132,8 @@ class KeyedRequest:
     answer: JsonObject = field(default_factory=JsonObject)
     has_taken_over: bool = False
 
-    def claimed(self, key: str, original_outcome: OriginalRequestOutcome | None) -> None:
-        """Record the claim of a key, with the outcome of its first delivery unless this one is the first."""
+    def record_key(self, key: str, original_outcome: OriginalRequestOutcome | None) -> None:
+        """Record the request's key, with the outcome of its first delivery unless this one is the first."""
         self.key = key
         self.original_outcome = original_outcome
 
@@ -158,7 +158,7 @@ class KeyedRequest:
         return self.answer | {"refusals": stored}
 
 
-async def claim(
+async def start_or_await(
     engine: ClientEngine,
     request: IdempotentRequest,
     start: ApplicationSagaInput,
@@ -168,7 +168,7 @@ async def claim(
     """Start a request's saga, or wait for the outcome of the delivery that has started it.
 
     Returns the saga, and what ``outcome_or_takeover`` does unless this delivery is the first. Raises as
-    ``Transaction.claim`` does.
+    ``Transaction.use_key`` does.
     """
     attempts: dict[str, SagaClient] = {}
 

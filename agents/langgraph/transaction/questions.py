@@ -116,7 +116,7 @@ async def take_answers(transaction: Transaction, answers: Mapping[str, ApprovalA
         undecided = next((request for request in answered if request.decision_among(answers) is None), None)
         taken = TakenAnswers(words=undecided.words_among(answers), decide_nothing=True) if undecided else TakenAnswers()
     for record in records:
-        record.take(answers)
+        record.take_decision(answers)
     # A no must outlast a crash that comes before its call is sent again.
     await transaction.save()
     return taken

@@ -34,7 +34,7 @@ from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionBuffer
 from countermand.agents.langgraph.transaction.earlier_sagas import EarlierSagas
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
-from countermand.agents.langgraph.transaction.keyed_requests import KeyedRequest, Obstacle, claim
+from countermand.agents.langgraph.transaction.keyed_requests import KeyedRequest, Obstacle, start_or_await
 from countermand.agents.langgraph.transaction.progress import SagaProgress
 from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
@@ -307,7 +307,7 @@ class Transaction:
 
     def add_options(self, inner: TransactionOptions, outer: Sequence[TransactionOptions], *, in_graph: bool) -> None:
         """Apply the options of a graph or block within the ``outer`` ones. Raises ``CountermandError``."""
-        # A saga gets its policy when it starts: with its first step, or with the claim of an idempotency key. Its
+        # A saga gets its policy when it starts: with its first step, or with the use of an idempotency key. Its
         # principal is compared at each step.
         may_have_started = self._tools or self.request.key
         fixed = ("policy",) if may_have_started else ()
@@ -370,7 +370,7 @@ class Transaction:
     async def _read_report(self) -> SagaReport:
         return await self.saga_client.status()
 
-    async def claim(self, request: IdempotentRequest, obstacle: Obstacle, caller: WaitingCaller) -> None:
+    async def use_key(self, request: IdempotentRequest, obstacle: Obstacle, caller: WaitingCaller) -> None:
         """Start the saga of a request with an idempotency key. If the key was used before, wait for that outcome.
 
         In the second case ``request`` has that outcome, and the run gets the recorded results in place of making its
@@ -385,14 +385,14 @@ class Transaction:
 
         start = self._saga_input(request.principal)
         with unreachable_means(f"Request {request.key!r} was not run"):
-            self.saga_client, first = await claim(self.engine, request, start, obstacle, caller)
+            self.saga_client, first = await start_or_await(self.engine, request, start, obstacle, caller)
 
         self._principal = request.principal
         if isinstance(first, ResumeState):
-            self.request.claimed(request.key, None)
+            self.request.record_key(request.key, None)
             await self.take_over(self.saga_client, first)
             return
-        self.request.claimed(request.key, first)
+        self.request.record_key(request.key, first)
         # If the run was cancelled while we waited, nothing would end the saga. So we let its lease run out.
         if first is None and not self.is_finished:
             await self.saga_client.hold()

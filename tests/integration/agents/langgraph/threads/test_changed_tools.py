@@ -479,7 +479,7 @@ def test_a_message_for_an_open_saga_is_held_by_a_release_that_lacks_its_tool(sho
     assert shop.paid == ["fare"]
 
 
-def test_a_call_that_was_made_under_the_former_name_is_claimed_under_the_new_one(shop: Shop) -> None:
+def test_a_call_that_was_made_under_the_former_name_is_taken_under_the_new_one(shop: Shop) -> None:
     @wrap_tool_call
     def ask_afterwards(request: Any, handler: Any) -> Any:
         # Like a crash, this makes the task run again although its call has had its effect.

@@ -1,17 +1,17 @@
 """Accepts one answer for each interrupt, in whichever processes the answers arrive.
 
 LangGraph lets any number of runs resume one checkpoint. If two reviewers answer at once, both answers are acted on. So
-a run first claims the checkpoint, and releases it when it ends::
+a run first takes a permit for the checkpoint, and releases it when it ends::
 
-    Ada: "ship"       claim 1 . . . ships . . . release
-    Bob: "refund"          finds "ship" in claim 1: AnswerConflict
+    Ada: "ship"       permit 1 . . . ships . . . release
+    Bob: "refund"          finds "ship" in permit 1: AnswerConflict
     Ada, again             waits for the release . . . gets the outcome of her first answer
-    Eve, to another        waits for the release . . . claim 2
+    Eve, to another        waits for the release . . . permit 2
     interrupt
 
-Claims are pending writes of that checkpoint, because a run that has had no effect has no saga, and needs no Temporal. A
-checkpointer keeps the first write under a task id, which makes "claim 1" a compare-and-set. If one overwrites instead,
-or if a slow run's claim expires, the saga's lease still lets only one run make calls.
+Permits are pending writes of that checkpoint, because a run that has had no effect has no saga, and needs no Temporal.
+A checkpointer keeps the first write under a task id, which makes "permit 1" a compare-and-set. If one overwrites
+instead, or if a slow run's permit expires, the saga's lease still lets only one run make calls.
 """
 
 import uuid
@@ -24,14 +24,14 @@ from langgraph.types import Command
 
 from countermand.agents.langgraph.approvals import asks_for_consent
 from countermand.agents.langgraph.internals import names_interrupts, writes_of
-from countermand.agents.langgraph.threads.claim_log import (
-    CLAIM,
-    RELEASE,
-    ClaimRecord,
-    ClaimReleaseRecord,
-    ResumeClaimLog,
-)
 from countermand.agents.langgraph.threads.idempotent_requests import input_digest
+from countermand.agents.langgraph.threads.permit_log import (
+    PERMIT,
+    RELEASE,
+    Permit,
+    PermitLog,
+    PermitRelease,
+)
 from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
 from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome, first_outcome
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
@@ -43,8 +43,8 @@ from countermand.saga.model.types import FrozenModel
 from countermand.saga.workflows.lease import TAKEOVER_AFTER
 
 
-class ResumeClaim:
-    """One run's claim on the checkpoint that it resumes.
+class ResumePermit:
+    """One run's permit for the checkpoint that it resumes.
 
     Attributes:
         input: The input to run the graph with. An answer gets its interrupt's id if the thread may have moved on.
@@ -75,20 +75,20 @@ class ResumeClaim:
 
         If that run has died at the pause that it has answered, its checkpoint may lack the answer.
         """
-        open_claim = ResumeClaimLog.of(origin.writes).open_claim
+        open_permit = PermitLog.of(origin.writes).open_permit
         self._has_taken_over = True
-        if open_claim is None or getattr(self.input, "resume", None) is None:
+        if open_permit is None or getattr(self.input, "resume", None) is None:
             self.input = None
         elif not names_interrupts(self._command):
             # Without its id, the answer could go to a question that the dead run has asked since.
-            self._command = replace(self._command, resume=dict.fromkeys(open_claim.answers, self._command.resume))
+            self._command = replace(self._command, resume=dict.fromkeys(open_permit.answers, self._command.resume))
             self.input = self._command
         return self.input
 
     async def acquire(
         self, origin: StartingCheckpoint, caller: WaitingCaller, *, has_sagas: bool, has_key: bool
     ) -> OriginalRequestOutcome | None:
-        """Claim the run's checkpoint, or return the outcome of an earlier run with the same answers.
+        """Take the permit for the run's checkpoint, or return the outcome of an earlier run with the same answers.
 
         Args:
             origin: Where the run starts.
@@ -108,13 +108,13 @@ class ResumeClaim:
             if self._answers and not (has_key or names_interrupts(self._command)):
                 await self._check_first_question(origin, caller)
         if not self._answers:
-            self._inherit_last_claim(origin)
+            self._inherit_last_permit(origin)
             return None
 
         pending = {interrupt.id for interrupt in origin.interrupts}
         self.left_unanswered = pending - self._answers.keys()
         is_late = self._answers.keys().isdisjoint({*pending, _id_of_breakpoint(origin)})
-        log = await self._find_log(origin, caller) if is_late else ResumeClaimLog.of(origin.writes)
+        log = await self._find_log(origin, caller) if is_late else PermitLog.of(origin.writes)
         digests = await caller.call(self._digests, None)
         self._check_against(log, digests)
 
@@ -125,8 +125,8 @@ class ResumeClaim:
             if is_duplicate and (outcome := await self._first_outcome(origin, log, caller, has_sagas=has_sagas)):
                 return outcome
         if self.checkpoint != origin.checkpoint_id:
-            await self._write_claim(origin, digests, caller)
-        if is_duplicate and origin.revisions and not is_late and log.open_claim is None:
+            await self._write_permit(origin, digests, caller)
+        if is_duplicate and origin.revisions and not is_late and log.open_permit is None:
             # The failed turn has stored its message. A chat within one task would take this copy for the next one.
             # An id that matches no interrupt only continues the run. None would replay a checkpoint that is named.
             self.input = replace(self._command, resume={uuid.uuid4().hex: True})
@@ -144,7 +144,7 @@ class ResumeClaim:
             failed: Whether the run has ended with an error.
             paused: Whether it waits to be resumed again.
         """
-        # A run without answers takes the place of the last claim's run only by continuing its work.
+        # A run without answers takes the place of the last permit's run only by continuing its work.
         if not self.checkpoint or not (used or self._answers):
             return
         reopened = set(raised)
@@ -153,13 +153,13 @@ class ResumeClaim:
             reopened.add(self._breakpoint_id)
         if not used:
             reopened.update(self._answers.keys() - self._duplicates)
-        record = ClaimReleaseRecord(
+        record = PermitRelease(
             number=self._number, reopened=tuple(reopened), failed=failed, decided_nothing=self.decides_nothing
         )
         try:
             await self._write(self.checkpoint, uuid.uuid4(), RELEASE, record, caller)
-        except Exception as problem:  # noqa: BLE001 - the claim expires, and the run's outcome must reach its caller
-            logger.info("a run could not release its claim on thread %s: %r", self._thread.id, problem)
+        except Exception as problem:  # noqa: BLE001 - the permit expires, and the run's outcome must reach its caller
+            logger.info("a run could not release its permit for thread %s: %r", self._thread.id, problem)
 
     async def _answers_in_input(self, origin: StartingCheckpoint, caller: WaitingCaller) -> dict[str, object]:
         """The input's answers, by interrupt id. Empty if it has none, or if LangGraph will reject it as ambiguous."""
@@ -176,8 +176,8 @@ class ResumeClaim:
         names_answered_checkpoint = origin.is_named and origin.listed
         # LangGraph would drop a new answer, and continue the failed run with the earlier one.
         has_stopped_at_error = origin.has_failed and not origin.listed
-        if logs and (logs[0].open_claim or not origin.awaited or names_answered_checkpoint or has_stopped_at_error):
-            return dict.fromkeys(logs[0].claims[-1].answers, answer)
+        if logs and (logs[0].open_permit or not origin.awaited or names_answered_checkpoint or has_stopped_at_error):
+            return dict.fromkeys(logs[0].permits[-1].answers, answer)
         if not origin.awaited:
             return {}
         self._breakpoint_id = _id_of_breakpoint(origin)
@@ -188,8 +188,8 @@ class ResumeClaim:
         if not any(map(asks_for_consent, origin.interrupts)):
             return
         for log in await self._logs(origin, caller):
-            of_run = [claim for claim in log.decisions if claim.saga in {origin.saga_ref.saga, ""}]
-            if any(claim.answers.keys() - self._answers.keys() for claim in of_run):
+            of_run = [permit for permit in log.decisions if permit.saga in {origin.saga_ref.saga, ""}]
+            if any(permit.answers.keys() - self._answers.keys() for permit in of_run):
                 # The id is not in the message: it has to come from the question that the user has seen.
                 raise CountermandError(
                     "the answer was not used, since it could be a copy of the run's last one, and the run still waits: "
@@ -197,22 +197,22 @@ class ResumeClaim:
                     "give each answer an idempotency_key of its own"
                 )
 
-    def _inherit_last_claim(self, origin: StartingCheckpoint) -> None:
-        """Let a run without answers release the last claim, as ``invoke(None)`` must after that run has crashed."""
-        claims = ResumeClaimLog.of(origin.writes).claims
-        if claims:
+    def _inherit_last_permit(self, origin: StartingCheckpoint) -> None:
+        """Let a run without answers release the last permit, as ``invoke(None)`` must after that run has crashed."""
+        permits = PermitLog.of(origin.writes).permits
+        if permits:
             self.checkpoint = origin.checkpoint_id
-            self._number = claims[-1].number
+            self._number = permits[-1].number
 
-    async def _logs(self, origin: StartingCheckpoint, caller: WaitingCaller) -> list[ResumeClaimLog]:
+    async def _logs(self, origin: StartingCheckpoint, caller: WaitingCaller) -> list[PermitLog]:
         """Read the logs of the checkpoints at which the thread's run was answered, the newest first."""
         earlier = [await self._read(checkpoint, caller) for checkpoint in reversed(origin.saga_ref.answered_at)]
-        return [log for log in (ResumeClaimLog.of(origin.writes), *earlier) if log.claims]
+        return [log for log in (PermitLog.of(origin.writes), *earlier) if log.permits]
 
-    async def _find_log(self, origin: StartingCheckpoint, caller: WaitingCaller) -> ResumeClaimLog:
+    async def _find_log(self, origin: StartingCheckpoint, caller: WaitingCaller) -> PermitLog:
         """Find the log with the earlier answers to the input's interrupts. Raises ``NothingToResume``."""
         for log in await self._logs(origin, caller):
-            if any(claim.answers.keys() & self._answers.keys() for claim in log.claims):
+            if any(permit.answers.keys() & self._answers.keys() for permit in log.permits):
                 return log
         raise NothingToResume(
             f"the thread {self._thread.id!r} does not wait for the interrupt {min(self._answers)}, so the answer was "
@@ -227,23 +227,23 @@ class ResumeClaim:
             for interrupt_id, answer in self._answers.items()
         }
 
-    def _check_against(self, log: ResumeClaimLog, digests: dict[str, str]) -> None:
+    def _check_against(self, log: PermitLog, digests: dict[str, str]) -> None:
         """Record which answers are duplicates. Raises ``AnswerConflict`` or ``RunInProgress``."""
-        others = replace(log, claims=[claim for claim in log.claims if claim.owner != self._owner])
+        others = replace(log, permits=[permit for permit in log.permits if permit.owner != self._owner])
         accepted = others.accepted()
         for interrupt_id in digests.keys() & accepted.keys():
             if accepted[interrupt_id] != digests[interrupt_id]:
                 raise AnswerConflict(interrupt_id)
             self._duplicates.add(interrupt_id)
 
-        # A claim is not renewed. It expires in time for this run to take over the saga of a process that has died.
+        # A permit is not renewed. It expires in time for this run to take over the saga of a process that has died.
         expires_after = TAKEOVER_AFTER * self._transaction.saga_client.start.lease
-        is_claimed = others.open_claim and datetime.now(UTC) < others.open_claim.created + expires_after
-        if is_claimed and not self._has_taken_over:
+        is_taken = others.open_permit and datetime.now(UTC) < others.open_permit.created + expires_after
+        if is_taken and not self._has_taken_over:
             raise RunInProgress
 
     async def _first_outcome(
-        self, origin: StartingCheckpoint, log: ResumeClaimLog, caller: WaitingCaller, *, has_sagas: bool
+        self, origin: StartingCheckpoint, log: PermitLog, caller: WaitingCaller, *, has_sagas: bool
     ) -> OriginalRequestOutcome | None:
         """The outcome of the run that had the same answers; None if it has failed or died, and is to be continued."""
         key = min(self._answers)
@@ -261,25 +261,25 @@ class ResumeClaim:
             return OriginalRequestOutcome(key, first.report, {}, [])
         return None
 
-    async def _write_claim(self, origin: StartingCheckpoint, digests: dict[str, str], caller: WaitingCaller) -> None:
-        """Append a claim to the origin's log. Raises ``RunInProgress`` if another run was faster."""
-        number = len(ResumeClaimLog.of(origin.writes).claims) + 1
-        claim = ClaimRecord(
+    async def _write_permit(self, origin: StartingCheckpoint, digests: dict[str, str], caller: WaitingCaller) -> None:
+        """Append a permit to the origin's log. Raises ``RunInProgress`` if another run was faster."""
+        number = len(PermitLog.of(origin.writes).permits) + 1
+        permit = Permit(
             number=number, owner=self._owner, created=datetime.now(UTC), answers=digests, saga=origin.saga_ref.saga
         )
-        task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{CLAIM} {number}")
-        await self._write(origin.checkpoint_id, task_id, CLAIM, claim, caller)
+        task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{PERMIT} {number}")
+        await self._write(origin.checkpoint_id, task_id, PERMIT, permit, caller)
 
         stored = await self._read(origin.checkpoint_id, caller)
-        if any(other.number == number and other.owner != self._owner for other in stored.claims):
+        if any(other.number == number and other.owner != self._owner for other in stored.permits):
             self._check_against(stored, digests)
             raise RunInProgress
         self.checkpoint = origin.checkpoint_id
         self._number = number
 
-    async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> ResumeClaimLog:
+    async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> PermitLog:
         saved = await self._thread.read(self._thread.at(checkpoint_id=checkpoint_id), caller)
-        return ResumeClaimLog.of(writes_of(saved)) if saved else ResumeClaimLog()
+        return PermitLog.of(writes_of(saved)) if saved else PermitLog()
 
     async def _write(
         self, checkpoint_id: str, task_id: uuid.UUID, channel: str, record: FrozenModel, caller: WaitingCaller
