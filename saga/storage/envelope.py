@@ -21,6 +21,7 @@ Without a payload key, the data key is stored as it is. That reveals a damaged o
 import json
 import os
 import zlib
+from compression import zstd
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -42,7 +43,9 @@ _NONCE = bytes(12)
 """GCM needs a nonce that is unique for its key. A data key encrypts only one value, so any nonce is."""
 
 _PLAIN = b"p"
+_ZSTD = b"s"
 _ZLIB = b"z"
+"""What releases before 0.8 have written. It takes ten times as long, which a long conversation pays in each turn."""
 
 _MAX_OVERHEAD = 4096
 """More bytes than an envelope adds to a value, also with a cipher that wraps keys in text."""
@@ -183,29 +186,29 @@ class EnvelopeCodec:
     def _pack(self, plain: bytes) -> bytes:
         """Compress a large value, and prefix any value with a byte that says whether it is compressed."""
         if len(plain) > self.compress_above:
-            return _ZLIB + zlib.compress(plain, 1)
+            return _ZSTD + zstd.compress(plain, 1)
         return _PLAIN + plain
 
     def _unpack(self, packed: bytes) -> bytes:
         marker = packed[:1]
         plain = packed[1:]
-        if marker == _ZLIB:
-            plain = self._inflate(plain)
+        if marker in {_ZSTD, _ZLIB}:
+            plain = self._decompress(plain, marker)
         elif marker != _PLAIN:
             raise UndecodableValue("a stored value has an unknown compression")
         if len(plain) > self.max_bytes:
             raise UndecodableValue(f"a stored value has more than {self.max_bytes:,} bytes")
         return plain
 
-    def _inflate(self, compressed: bytes) -> bytes:
-        inflater = zlib.decompressobj()
+    def _decompress(self, compressed: bytes, marker: bytes) -> bytes:
+        decompressor = zstd.ZstdDecompressor() if marker == _ZSTD else zlib.decompressobj()
         try:
             # With a limit, because a few bytes can expand to gigabytes.
-            plain = inflater.decompress(compressed, self.max_bytes + 1)
-        except zlib.error as error:
+            plain = decompressor.decompress(compressed, self.max_bytes + 1)
+        except (zstd.ZstdError, zlib.error) as error:
             raise UndecodableValue("a stored value can't be decompressed") from error
         # Either the input has ended too early, or the output has reached the limit.
-        if not inflater.eof:
+        if not decompressor.eof:
             raise UndecodableValue(f"a stored value is cut off, or has more than {self.max_bytes:,} bytes")
         return plain
 

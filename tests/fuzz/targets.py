@@ -3,6 +3,7 @@
 import json
 import zlib
 from collections.abc import Callable, Sequence
+from compression import zstd
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -140,6 +141,7 @@ def _forged(packed: bytes) -> bytes:
 _STORED = (
     *(envelope.seal(value, _PLACE) for envelope in _ENVELOPES[:2] for value in _VALUES[1:]),
     b"ptwo seats",
+    b"s" + zstd.compress(b"many seats " * 20),
     b"z" + zlib.compress(b"many seats " * 20),
 )
 

@@ -34,7 +34,7 @@ POISON = {
     "a version in other digits": "\N{ARABIC-INDIC DIGIT ONE}\n".encode() + stored(GOOD.canonical)[2:],
     "no envelope": b"1\n" + GOOD.canonical,
     "a cut-off envelope": stored(GOOD.canonical)[:-5],
-    "a zlib bomb": stored(b" " * (16 * MIB)),
+    "a compression bomb": stored(b" " * (16 * MIB)),
     "only a version": b"1\n",
 }
 
