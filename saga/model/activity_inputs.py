@@ -80,7 +80,7 @@ It has no effect at a provider, so notices, summaries and previews leave it out.
 class InnerCallRules(StoredModel):
     """What decides about the declared reads that a call's code calls, as it was when the call was admitted."""
 
-    policy: Policy = Policy()
+    policy: Policy = Field(default_factory=Policy)
     is_tainted: bool = False
     has_read: bool = Field(default=False, exclude_if=not_)
 

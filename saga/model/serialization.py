@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import lru_cache
+from itertools import repeat
 from json.encoder import encode_basestring
 from operator import methodcaller
 from typing import cast
@@ -64,6 +65,8 @@ _LARGEST = 1e16
 _LONG_TEXT = 1_000
 """From this length on, pydantic quotes a text faster than ``json`` does, and with the same escapes."""
 
+_CONTAINERS = (dict, list)
+
 _MAX_SHOWN = 40
 _MAX_FIELDS = 8
 
@@ -93,7 +96,8 @@ def sort_sets(dumped: JsonValue, value: object) -> None:
         case _:
             return
     for item, part in parts:
-        sort_sets(item, part)
+        if isinstance(item, _CONTAINERS):
+            sort_sets(item, part)
     # Integers have the same order in every process, and stored ``once_per`` claims have that order.
     if isinstance(dumped, list) and isinstance(value, AbstractSet) and set(map(type, dumped)) != {int}:
         dumped.sort(key=canonical)
@@ -256,7 +260,7 @@ def depth_of(value: JsonValue) -> int:
     """How many arrays and objects are nested in a value, including itself."""
     depth = 0
     level = [value]
-    while containers := [each for each in level if isinstance(each, (dict, list))]:
+    while containers := [each for each in level if isinstance(each, _CONTAINERS)]:
         depth += 1
         level = [item for each in containers for item in (each.values() if isinstance(each, dict) else each)]
     return depth
@@ -292,14 +296,16 @@ def leaves_in(value: JsonValue, field: str = "") -> Iterator[tuple[str, JsonValu
 
     The items of a list have the name of that list. ``field`` is the name of ``value`` itself.
     """
-    if isinstance(value, dict):
-        for name, item in value.items():
-            yield from leaves_in(item, name)
-    elif isinstance(value, list):
-        for item in value:
-            yield from leaves_in(item, field)
-    else:
-        yield field, value
+    # With recursion, each leaf would pass through a generator for each level above it.
+    pending = [(field, value)]
+    while pending:
+        name, item = pending.pop()
+        if isinstance(item, dict):
+            pending += reversed(item.items())
+        elif isinstance(item, list):
+            pending += zip(repeat(name), reversed(item))
+        else:
+            yield name, item
 
 
 def map_leaves(value: JsonValue, change: Callable[[str, JsonValue], JsonValue], field: str = "") -> JsonValue:

@@ -18,10 +18,10 @@ ID_PATTERN = r"^[A-Za-z0-9._-]{1,64}$"
 """The ids of sessions, batches and lines."""
 
 JsonObject = dict[str, JsonValue]
+"""A model, dumped to JSON's types."""
 
 OptionalMode = bool | Literal["ask"]
 """A tool's option ``optional``."""
-"""A model, dumped to JSON's types."""
 
 JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
 """Checks that a value is a JSON object."""

@@ -151,9 +151,7 @@ def stored_arguments(args: BaseModel, max_bytes: int | None = None) -> JsonObjec
         raise PolicyRefused("schema", for_developer(reason, "pass a reference, or see Countermand(not_secret=[...])"))
     if max_bytes is not None and (why := over_limit("arguments", json_bytes(stored), max_bytes)):
         raise PolicyRefused("schema", why)
-    is_too_deep = depth_of(stored) > _MAX_ARGUMENT_DEPTH
-    if is_too_deep and (not workflow.in_workflow() or workflow.patched("arguments have a maximum depth")):
-        raise PolicyRefused("schema", f"its arguments are nested deeper than {_MAX_ARGUMENT_DEPTH} levels")
+    check_depth(stored)
     with _refusing_errors_of(model):
         # Without ``iter``, ``dict`` would take a model that has a field named ``keys`` for a mapping.
         loaded = dict(iter(load(model, stored)))
@@ -163,6 +161,13 @@ def stored_arguments(args: BaseModel, max_bytes: int | None = None) -> JsonObjec
         detail = f"{model.__name__} changes it when saved as JSON and loaded: check its validators and serializers"
         raise PolicyRefused("schema", for_developer(f"{changed[0]} would reach the tool with another value", detail))
     return stored
+
+
+def check_depth(args: JsonObject) -> None:
+    """Raise ``PolicyRefused`` if arguments are nested too deeply for the payloads that will carry them."""
+    is_too_deep = depth_of(args) > _MAX_ARGUMENT_DEPTH
+    if is_too_deep and (not workflow.in_workflow() or workflow.patched("arguments have a maximum depth")):
+        raise PolicyRefused("schema", f"its arguments are nested deeper than {_MAX_ARGUMENT_DEPTH} levels")
 
 
 @contextmanager

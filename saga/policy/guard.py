@@ -48,6 +48,7 @@ from countermand.saga.policy.calls import (
     CallOrigin,
     PolicyVerdict,
     ValidatedCall,
+    check_depth,
     parse_arguments,
     stored_arguments,
 )
@@ -134,10 +135,16 @@ class PolicyGuard:
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self._recording_refusal(tool, given, caller):
             self._check_allowed(tool)
-            # An instance of the tool's own model was validated when it was built. Anything else is parsed now.
-            if isinstance(args, dict) or not isinstance(args, tool.args):
-                args = parse_arguments(tool.args, given)
-            call = ValidatedCall(tool, stored_arguments(args), caller)
+            if tool.dynamic:
+                # Only its client has the tool's model, and has checked the arguments against that.
+                check_depth(given)
+                stored = given
+            elif isinstance(args, BaseModel) and isinstance(args, tool.args):
+                # It was validated when it was built.
+                stored = stored_arguments(args)
+            else:
+                stored = stored_arguments(parse_arguments(tool.args, given))
+            call = ValidatedCall(tool, stored, caller)
             check_lock_keys(tool, call.args)
 
             if self.policy.check_ownership:

@@ -7,7 +7,7 @@ then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and ``refun
 Here ``payment`` is the id's kind. The policy takes no field for an id because of its name.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 from typing import NamedTuple, cast
 
@@ -59,12 +59,16 @@ def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
 
 def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
     """The ids in a call's arguments, as ``kind/id``."""
-    return [found.qualified for found in ids_in(args, tool.argument_ids.get)]
+    return [found.qualified for found in _declared_ids(tool, args)]
 
 
 def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str]) -> ResourceId | None:
     """The first id in a call's arguments that is not in ``owned``, if any."""
-    return next((found for found in ids_in(args, tool.argument_ids.get) if found.qualified not in owned), None)
+    return next((found for found in _declared_ids(tool, args) if found.qualified not in owned), None)
+
+
+def _declared_ids(tool: ToolSpec, args: JsonValue) -> Iterable[ResourceId]:
+    return ids_in(args, tool.argument_ids.get) if tool.argument_ids else ()
 
 
 def ids_in(value: JsonValue, kind_of: _KindOfField) -> Iterator[ResourceId]:

@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import lru_cache
 from typing import Literal
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
@@ -354,6 +355,7 @@ def _short_values(fields: JsonObject) -> tuple[list[tuple[str, JsonValue]], list
     return ids, others
 
 
+@lru_cache(maxsize=4_096)
 def _is_named_like_id(field: str) -> bool:
     # An ARN is the id of a resource at AWS.
     return field == "id" or field.endswith("_arn") or kind_of(field) is not None

@@ -40,7 +40,7 @@ from countermand.saga.model.reports import (
     can_go_forward,
     keeps_calls,
 )
-from countermand.saga.model.tool_descriptor import AnyObject, ToolDescriptor
+from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.toolset import Toolset, served_tools
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.model.workflow_helpers import uninterrupted
@@ -636,7 +636,7 @@ class ApplicationSaga:
         tool = details.tool.as_tool()
         self._tools[tool.name] = details.tool
         origin = CallOrigin(details.agent or self._start.agent, request.id, details.context, details.queue)
-        return await self._guard.prepare(tool, AnyObject(request.args), origin)
+        return await self._guard.prepare(tool, request.args, origin)
 
     def _register(self, request: CallRequest, call: ValidatedCall) -> AdmittedCall:
         """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""

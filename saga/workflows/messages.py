@@ -258,7 +258,7 @@ class CallDetails(FrozenModel):
     waited_for_locks: timedelta = timedelta()
     can_pause: bool = False
     blocks_caller: bool = False
-    policy: Policy = Policy()
+    policy: Policy = Field(default_factory=Policy)
     new_names: dict[str, str] = Field(default={})
 
 
