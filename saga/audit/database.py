@@ -14,6 +14,7 @@ from sqlalchemy import (
     BigInteger,
     Connection,
     Index,
+    Insert,
     Integer,
     LargeBinary,
     Select,
@@ -24,6 +25,7 @@ from sqlalchemy import (
     bindparam,
     false,
     func,
+    insert,
     or_,
     select,
 )
@@ -563,6 +565,12 @@ def _nodes_query(count: int) -> Select[int, int, bytes]:
     ]
     # ``false()`` is for the first append, which asks for no nodes.
     return select(MerkleNodeRow.level, MerkleNodeRow.index, MerkleNodeRow.hash).where(or_(false(), *conditions))
+
+
+@cache
+def insert_into(table: type[DeclarativeBase]) -> Insert:
+    """A table's statement for new rows. It is built once, because building it takes as long as running it."""
+    return insert(table)
 
 
 def fetch_nodes(connection: Connection, nodes: Iterable[Node]) -> Lookup:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol, Self
 
 from pydantic import ValidationError
-from sqlalchemy import Connection, bindparam, delete, func, insert, select
+from sqlalchemy import Connection, bindparam, delete, func, select
 from sqlalchemy.exc import OperationalError
 
 from countermand.saga.audit.chain import (
@@ -53,6 +53,7 @@ from countermand.saga.audit.database import (
     SaltRow,
     TreeHeadRow,
     fetch_nodes,
+    insert_into,
 )
 from countermand.saga.audit.entries import AuditEntry, SagaAuditEntries
 from countermand.saga.audit.keys import KEYRING_FILE, AuditSigner, Keyring, load_signer, trusted_keys
@@ -107,7 +108,9 @@ class SaltStore:
             known = {row.saga: row.salt for row in connection.execute(_SALTS, {"sagas": [*saga_ids]})}
             new = {saga_id: secrets.token_bytes(_SALT_BYTES) for saga_id in saga_ids if saga_id not in known}
             if new:
-                connection.execute(insert(SaltRow), [{"saga": saga_id, "salt": salt} for saga_id, salt in new.items()])
+                connection.execute(
+                    insert_into(SaltRow), [{"saga": saga_id, "salt": salt} for saga_id, salt in new.items()]
+                )
         return known | new
 
     def forget(self, saga_id: str) -> bool:
@@ -304,8 +307,7 @@ class AuditLog:
 
         with writing(self.engine) as connection:
             # A log that has lost receipts accepts only the entry that declares its restore.
-            if saga_ids != [RESTORES]:
-                self.watermarks.check(connection)
+            log_id = self.watermarks.check(connection) if saga_ids != [RESTORES] else None
 
             # By saga, the body of each earlier receipt by its content hash, the oldest first.
             earlier = defaultdict[str, dict[str, str]](dict)
@@ -324,7 +326,9 @@ class AuditLog:
 
             added, head = self._add_receipts(connection, new, earlier)
             # A log is identified by its first leaf, which this very group may have added.
-            return _GroupCommitResult(receipts | added, (head, self.watermarks.identify(connection)))
+            if log_id is None or not log_id.first_leaf:
+                log_id = self.watermarks.identify(connection)
+            return _GroupCommitResult(receipts | added, (head, log_id))
 
     def _add_receipts(
         self, connection: Connection, new: Sequence[_SaltedEntries], earlier: Mapping[str, Mapping[str, str]]
@@ -359,8 +363,8 @@ class AuditLog:
                 {"leaf": leaf, "seq": seq, "body": body.decode()} for seq, body in enumerate(bodies, start=1)
             ]
 
-        connection.execute(insert(ReceiptRow), receipt_rows)
-        connection.execute(insert(EntryRow), entry_rows)
+        connection.execute(insert_into(ReceiptRow), receipt_rows)
+        connection.execute(insert_into(EntryRow), entry_rows)
         return receipts, self._add_leaves(connection, first_leaf, hashes, now)
 
     def _add_leaves(self, connection: Connection, first_leaf: int, hashes: Sequence[bytes], now: datetime) -> TreeHead:
@@ -378,9 +382,9 @@ class AuditLog:
             heads.append(sign_head(leaf + 1, range_hash((0, leaf + 1), lookup), time=now, signer=self._signer))
 
         nodes = [{"level": level, "index": index, "hash": value} for (level, index), value in new.items()]
-        connection.execute(insert(MerkleNodeRow), nodes)
+        connection.execute(insert_into(MerkleNodeRow), nodes)
         connection.execute(
-            insert(TreeHeadRow), [{"size": head.size, "body": canonical_json(head).decode()} for head in heads]
+            insert_into(TreeHeadRow), [{"size": head.size, "body": canonical_json(head).decode()} for head in heads]
         )
         return heads[-1]
 

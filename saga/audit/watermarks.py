@@ -92,8 +92,8 @@ class WatermarkStore:
             # A power failure may leave an empty file.
             return WriteCount(writer=uuid.uuid4().hex)
 
-    def check(self, connection: Connection) -> None:
-        """Raise ``AuditLogRewound`` if the log lacks its watermark, and no later restore was declared.
+    def check(self, connection: Connection) -> LogId | None:
+        """Return the log's id. Raises ``AuditLogRewound`` if it lacks its watermark, and no later restore was declared.
 
         Call it first in a transaction. A watermark that is read after the transaction's snapshot was taken could be
         that of a later append.
@@ -103,17 +103,18 @@ class WatermarkStore:
         own = [head for log_id, head in watermarks.items() if log.may_be(log_id)]
         if not own:
             # This machine has never written to this log.
-            return
+            return log
 
         watermark = max(own, key=lambda head: head.time)
         stored_head = connection.scalar(_HEAD, {"size": watermark.size})
         if stored_head == canonical_json(watermark).decode():
-            return
+            return log
 
         # The log has lost that head. Only a restore that was declared after the head was signed explains this.
         restore = connection.scalar(_LAST_RESTORE)
         if restore is None or AuditReceipt.model_validate_json(restore).time < watermark.time:
             raise AuditLogRewound(watermark.time)
+        return log
 
     def _write(self, name: str, content: bytes) -> None:
         replace_file(self._folder / name, content)
@@ -136,7 +137,7 @@ class _NoWatermarks(WatermarkStore):
 
     @override
     def check(self, connection: Connection) -> None:
-        pass
+        return None
 
     @override
     def last_write_count(self, epoch: str) -> WriteCount:

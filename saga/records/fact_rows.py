@@ -7,9 +7,17 @@ columns, by which SQL adds up and filters. No text of a request or of an error i
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, select
+from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, select
 
-from countermand.saga.audit.database import AmountRow, FactsRow, FailureRow, RecordRow, RecordVersionRow, WordIndexRow
+from countermand.saga.audit.database import (
+    AmountRow,
+    FactsRow,
+    FailureRow,
+    RecordRow,
+    RecordVersionRow,
+    WordIndexRow,
+    insert_into,
+)
 from countermand.saga.records.facts import SagaFacts, states_of
 from countermand.saga.records.search import UNKNOWN, SagaQuery
 
@@ -19,6 +27,15 @@ ENDING = func.coalesce(
     select(FactsRow.ending).where(FactsRow.record == RecordRow.id).scalar_subquery(), RecordRow.state
 )
 """A record's ending. One that has no facts yet counts by its state."""
+
+# These are built once: each append runs them, and building a statement takes as long as running it.
+_OF_LEAVES = select(RecordVersionRow.record).where(RecordVersionRow.leaf.in_(bindparam("leaves", expanding=True)))
+_NEWEST_VERSIONS = (
+    select(RecordVersionRow.record, func.max(RecordVersionRow.leaf), func.count())
+    .where(RecordVersionRow.record.in_(_OF_LEAVES))
+    .group_by(RecordVersionRow.record)
+)
+_DELETE_FACTS = delete(FactsRow).where(FactsRow.record.in_(bindparam("records", expanding=True)))
 
 
 class SealedFacts(NamedTuple):
@@ -34,9 +51,7 @@ def put(by_leaf: Mapping[int, SealedFacts], connection: Connection) -> None:
 
     Facts are dropped if their record has got another version since they were derived, or was erased.
     """
-    of_leaves = select(RecordVersionRow.record).where(RecordVersionRow.leaf.in_(by_leaf))
-    newest = select(RecordVersionRow.record, func.max(RecordVersionRow.leaf), func.count())
-    found = connection.execute(newest.where(RecordVersionRow.record.in_(of_leaves)).group_by(RecordVersionRow.record))
+    found = connection.execute(_NEWEST_VERSIONS, {"leaves": [*by_leaf]})
     current = {
         record: leaf for record, leaf, versions in found if leaf in by_leaf and by_leaf[leaf].versions == versions
     }
@@ -55,12 +70,12 @@ def put(by_leaf: Mapping[int, SealedFacts], connection: Connection) -> None:
     remove(current, connection)
     for table, values in rows.items():
         if values:
-            connection.execute(insert(table), values)
+            connection.execute(insert_into(table), values)
 
 
 def remove(records: Collection[int], connection: Connection) -> None:
     """Delete the facts of some records."""
-    if connection.execute(delete(FactsRow).where(FactsRow.record.in_(records))).rowcount:
+    if connection.execute(_DELETE_FACTS, {"records": [*records]}).rowcount:
         connection.execute(delete(AmountRow).where(AmountRow.record.in_(records)))
         connection.execute(delete(FailureRow).where(FailureRow.record.in_(records)))
 

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from sqlalchemy import ColumnElement, Select, select
+from sqlalchemy import Connection, Row, Select, bindparam, select
 from sqlalchemy.orm import InstrumentedAttribute
 from temporalio.client import Client
 
@@ -32,10 +32,26 @@ LOCATION = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execu
 _AT_ONCE = 200
 """Records per transaction, which blocks appends too."""
 
+type _VersionRow = Row[int, int, bytes, str, str | None, str, str]
+"""A record's id, the leaf of one of its versions, an envelope of that version, and the ``LOCATION``."""
+
+
+def _of_versions(envelope: InstrumentedAttribute[bytes]) -> Select[int, int, bytes, str, str | None, str, str]:
+    columns = (RecordRow.id, RecordVersionRow.leaf, envelope, *LOCATION)
+    return select(*columns).join(RecordVersionRow, RecordVersionRow.record == RecordRow.id)
+
+
+_BODIES = _of_versions(RecordVersionRow.body)
+_BODIES_OF_SAGA = _BODIES.where(RecordRow.saga == bindparam("saga"), RecordRow.execution == bindparam("execution"))
+
 
 async def word_key(client: Client, database: RecordDatabase) -> words.WordKey:
     """Return the key of the index and of pseudonyms. The first caller creates it."""
-    stored = await database.read(words.read_key, default=None)
+    return await _opened_key(client, database, await database.read(words.read_key, default=None))
+
+
+async def _opened_key(client: Client, database: RecordDatabase, stored: bytes | None) -> words.WordKey:
+    """Decrypt the key that was read, or create one if there was none."""
     if stored is None:
         # This raises in a process with a wrong payload key, which would create a key that no other can read.
         newest = _of_versions(RecordVersionRow.line).order_by(RecordVersionRow.leaf.desc()).limit(1)
@@ -83,12 +99,17 @@ async def _price_with_own_tools(client: Client, database: RecordDatabase) -> boo
 
 async def facts_after(client: Client, database: RecordDatabase, version: ClosedSaga) -> SealedFacts | None:
     """Derive the facts that a saga has with a new version; None if that is left to a reader."""
-    is_its_record = (RecordRow.saga == version.id) & (RecordRow.execution == version.first_call.execution)
+
+    def read(connection: Connection) -> tuple[bytes | None, Sequence[_VersionRow]]:
+        its_record = {"saga": version.id, "execution": version.first_call.execution}
+        return words.read_key(connection), connection.execute(_BODIES_OF_SAGA, its_record).all()
+
     try:
-        key = await word_key(client, database)
-        earlier = [saga for of_record in await _read_versions(client, database, is_its_record) for _, saga in of_record]
+        stored_key, rows = await database.read(read, default=(None, ()))
+        key = await _opened_key(client, database, stored_key)
     except AuditError:
         return None
+    earlier = [saga for of_record in await _opened_versions(client, rows) for _, saga in of_record]
     return await _sealed(client, key, sorted([*earlier, version], key=lambda each: each.decided))
 
 
@@ -108,26 +129,19 @@ async def _derive_facts(client: Client, database: RecordDatabase, query: Select[
         return False
     key = await word_key(client, database)
     by_leaf: dict[int, SealedFacts] = {}
-    for versions in await _read_versions(client, database, RecordRow.id.in_(records)):
+    rows = await database.rows(_BODIES.where(RecordRow.id.in_(records)))
+    for versions in await _opened_versions(client, rows):
         by_leaf[max(leaf for leaf, _ in versions)] = await _sealed(client, key, [saga for _, saga in versions])
     if by_leaf:
         await database.write(partial(fact_rows.put, by_leaf))
     return bool(by_leaf)
 
 
-def _of_versions(envelope: InstrumentedAttribute[bytes]) -> Select[int, int, bytes, str, str | None, str, str]:
-    columns = (RecordRow.id, RecordVersionRow.leaf, envelope, *LOCATION)
-    return select(*columns).join(RecordVersionRow, RecordVersionRow.record == RecordRow.id)
-
-
-async def _read_versions(
-    client: Client, database: RecordDatabase, records: ColumnElement[bool]
-) -> list[list[tuple[int, ClosedSaga]]]:
+async def _opened_versions(client: Client, rows: Sequence[_VersionRow]) -> list[list[tuple[int, ClosedSaga]]]:
     """Return each record's versions with their leaves, the oldest first. One that can't be decrypted is left out."""
-    query = _of_versions(RecordVersionRow.body).where(records)
     versions = defaultdict[int, list[tuple[int, ClosedSaga]]](list)
     unreadable: set[int] = set()
-    for record, leaf, body, tenant, user, saga_id, execution in await database.rows(query):
+    for record, leaf, body, tenant, user, saga_id, execution in rows:
         try:
             saga = await unseal(client, body, location_of(BODY, tenant, user, saga_id, execution), ClosedSaga)
         except AuditError:

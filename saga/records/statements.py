@@ -41,6 +41,7 @@ from countermand.saga.audit.database import (
     RecordVersionRow,
     SearchTermRow,
     WordRow,
+    insert_into,
 )
 from countermand.saga.audit.receipt_checks import RecordIndexRows, StoredSagaRecord
 from countermand.saga.history.runs import ClosedSaga
@@ -115,9 +116,9 @@ class SagaRecordWrite(NamedTuple):
             for claim in version.claims:
                 restore_claim(claim, connection)
 
-        connection.execute(insert(RecordVersionRow), [_row_of(version, record) for version, record in stored])
+        connection.execute(insert_into(RecordVersionRow), [_row_of(version, record) for version, record in stored])
         if term_rows:
-            connection.execute(insert(SearchTermRow), term_rows)
+            connection.execute(insert_into(SearchTermRow), term_rows)
         if facts := {leaf: version.facts for leaf, version in records.items() if version.facts}:
             fact_rows.put(facts, connection)
         mark_outdated([*found, *added], connection)

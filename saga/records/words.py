@@ -88,9 +88,12 @@ type UnindexedVersion = Row[int, bytes, bytes, str, str | None, str, str]
 """A version's leaf, its encrypted list item and body, and its record's tenant, user, saga and execution."""
 
 
+_KEY = select(WordIndexRow.key)
+
+
 def read_key(connection: Connection) -> bytes | None:
     """Read the encrypted key; None if there is no index yet."""
-    return connection.scalar(select(WordIndexRow.key))
+    return connection.scalar(_KEY)
 
 
 def read_backlog(first_leaf: int, limit: int, connection: Connection) -> Sequence[UnindexedVersion]:
