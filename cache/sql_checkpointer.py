@@ -51,6 +51,7 @@ from sqlalchemy import (
     LargeBinary,
     Select,
     Text,
+    bindparam,
     delete,
     func,
     select,
@@ -130,6 +131,17 @@ SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
 
 _IS_TOMBSTONE = (_FenceRow.issuer == _TOMBSTONE) & (_FenceRow.number > 0)
+
+# These are built once: each turn runs them, and building a statement takes as long as running it.
+_IN_NAMESPACE = {"thread": bindparam("thread", type_=_Key), "namespace": bindparam("namespace", type_=_Key)}
+_AT_CHECKPOINT = {**_IN_NAMESPACE, "checkpoint": bindparam("checkpoint", type_=_Key)}
+_NEWEST = select(func.max(_CheckpointRow.checkpoint)).filter_by(**_IN_NAMESPACE)
+_BODY = select(_CheckpointRow.body, _CheckpointRow.base).filter_by(**_AT_CHECKPOINT)
+_WRITES = (
+    select(_WriteRow.task, _WriteRow.position, _WriteRow.path, _WriteRow.body)
+    .filter_by(**_AT_CHECKPOINT)
+    .order_by(_WriteRow.path, _WriteRow.task, _WriteRow.position)
+)
 
 
 class ThreadErased(CountermandError):
@@ -297,10 +309,8 @@ class SqlCheckpointer(ThreadedCheckpointer):
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        # Without a namespace, ``list`` would also return the checkpoints of subgraphs.
-        in_one_namespace: RunnableConfig = {"configurable": {"checkpoint_ns": "", **config["configurable"]}}
-        newest_first = self.list(in_one_namespace, limit=1)
-        return next(newest_first, None)
+        settings = config["configurable"]
+        return self._read(str(settings["thread_id"]), settings.get("checkpoint_ns", ""), get_checkpoint_id(config))
 
     @override
     def list(
@@ -506,16 +516,15 @@ class SqlCheckpointer(ThreadedCheckpointer):
         with self._writing() as connection:
             connection.execute(expired)
 
-    def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
-        """Read and decrypt one checkpoint, with the writes of the tasks that have run after it."""
-        key = {"thread": thread, "namespace": namespace, "checkpoint": checkpoint}
-        order = (_WriteRow.path, _WriteRow.task, _WriteRow.position)
-        of_writes = select(_WriteRow.task, _WriteRow.position, _WriteRow.path, _WriteRow.body)
+    def _read(self, thread: str, namespace: str, checkpoint: str | None) -> CheckpointTuple | None:
+        """Read and decrypt a checkpoint, by default the newest, with the writes of the tasks that have run after it."""
+        within = {"thread": thread, "namespace": namespace}
         with reading(self._engine) as connection:
-            row = self._read_row(key, connection)
-            stored_writes = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
-        if row is None:
-            return None
+            key = within | {"checkpoint": checkpoint or connection.scalar(_NEWEST, within) or ""}
+            row = self._read_row(key, connection) if key["checkpoint"] else None
+            if row is None:
+                return None
+            stored_writes = connection.execute(_WRITES, key).all()
 
         writes: list[PendingWrite] = []
         for task, position, path, body in stored_writes:
@@ -531,7 +540,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
         checkpoint_id: str | None = key["checkpoint"]
         while checkpoint_id is not None:
             link = key | {"checkpoint": checkpoint_id}
-            stored = connection.execute(select(_CheckpointRow.body, _CheckpointRow.base).filter_by(**link)).first()
+            stored = connection.execute(_BODY, link).first()
             if stored is None:
                 if not chain:
                     return None
