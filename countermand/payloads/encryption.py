@@ -100,6 +100,9 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     @override
     def with_context(self, context: SerializationContext) -> Self:
         in_workflow = isinstance(context, WorkflowSerializationContext)
+        if in_workflow == self._in_workflow:
+            # For another codec, the SDK would build a whole converter, three times for each payload.
+            return self
         return type(self)(self._cipher, accept_plain=self._accept_plain, in_workflow=in_workflow)
 
     @override

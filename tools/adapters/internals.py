@@ -15,7 +15,7 @@ Any release of LangChain may change these methods. ``check_supported`` tries the
 
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from importlib.metadata import version
 from typing import Annotated, Any, cast, override
 
@@ -126,14 +126,22 @@ def start(
     method = tool._arun if asynchronous else tool._run
 
     # As LangChain does, pass the config and the run manager only if the method asks for them.
-    extras: dict[str, object] = {name: config for name, hint in hints_of(method).items() if hint is RunnableConfig}
-    if "run_manager" in signature_of(method).parameters:
+    configs, takes_run_manager = _extras_of(getattr(method, "__func__", method))
+    extras: dict[str, object] = dict.fromkeys(configs, config)
+    if takes_run_manager:
         extras["run_manager"] = run_manager
 
     if isinstance(tool, SimpleTool):
         # Its function may have any name for its single parameter.
         return method(*arguments.values(), **extras)
     return method(**arguments, **extras)
+
+
+@lru_cache(maxsize=256)
+def _extras_of(method: Function) -> tuple[tuple[str, ...], bool]:
+    """A method's parameters for the config, and whether it takes the run manager. Reading its hints takes long."""
+    configs = tuple(name for name, hint in hints_of(method).items() if hint is RunnableConfig)
+    return configs, "run_manager" in signature_of(method).parameters
 
 
 @cache

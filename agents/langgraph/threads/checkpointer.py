@@ -29,6 +29,7 @@ from langgraph.checkpoint.base import (
 from countermand.agents.langgraph.internals import without_partial_output
 from countermand.agents.langgraph.threads.resume_after_deploy import with_new_tool_names
 from countermand.agents.langgraph.threads.subgraph_memory import SubgraphNotices
+from countermand.agents.langgraph.threads.thread import LoadedCheckpoint
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
 from countermand.tools.type_hints import signature_of
@@ -52,7 +53,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
         saver: BaseCheckpointSaver[Any],
         transaction: Transaction,
         sync_state: EngineWork[None],
-        loaded: CheckpointTuple | None = None,
+        loaded: LoadedCheckpoint | None = None,
     ) -> None:
         self._saver = saver
         self._transaction = transaction
@@ -74,11 +75,14 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._noted(self._take_loaded(config) or self._updated(self._saver.get_tuple(config), config), config)
+        loaded = self._take_loaded(config)
+        saved = loaded.saved if loaded else self._updated(self._saver.get_tuple(config), config)
+        return self._noted(saved, config)
 
     @override
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        saved = self._take_loaded(config) or self._updated(await self._saver.aget_tuple(config), config)
+        loaded = self._take_loaded(config)
+        saved = loaded.saved if loaded else self._updated(await self._saver.aget_tuple(config), config)
         return self._noted(saved, config)
 
     def _noted(self, saved: CheckpointTuple | None, config: RunnableConfig) -> CheckpointTuple | None:
@@ -96,7 +100,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
     def _updated(self, saved: CheckpointTuple | None, config: RunnableConfig) -> CheckpointTuple | None:
         return self._notices.added_to(with_new_tool_names(saved, self._transaction.graph_tools), config)
 
-    def _take_loaded(self, config: RunnableConfig) -> CheckpointTuple | None:
+    def _take_loaded(self, config: RunnableConfig) -> LoadedCheckpoint | None:
         loaded = self._loaded
         self._loaded = None
         return None if config.get("configurable", {}).get("checkpoint_ns") else loaded

@@ -51,7 +51,7 @@ class TaintStore:
     @property
     def _missing_marks(self) -> set[str]:
         reads = self._transaction.reads
-        return _marks_of(SessionPolicyState(tainted=reads.is_tainted, has_read=reads.has_read)) - self._known
+        return _marks_of(tainted=reads.is_tainted, has_read=reads.has_read) - self._known
 
     @property
     def is_behind(self) -> bool:
@@ -61,10 +61,10 @@ class TaintStore:
     async def load_taint(self, caller: WaitingCaller) -> None:
         """Tell the policy what the runs on all branches of the thread have read. The saga ref passes that on."""
         earlier = self._transaction.earlier
-        self._known = _marks_of(earlier.policy_state)
+        self._known = _marks_of(tainted=earlier.policy_state.tainted, has_read=earlier.policy_state.has_read)
         if self._thread.start is None:
             return
-        relevant = _marks_of(SessionPolicyState(tainted=True, has_read=name_index.has_sensitive_arguments()))
+        relevant = _marks_of(tainted=True, has_read=name_index.has_sensitive_arguments())
         for mark in relevant - self._known:
             if await self._thread.read(self._thread.at(mark), caller):
                 self._known.add(mark)
@@ -95,6 +95,6 @@ class TaintStore:
                 self._transaction.fail(problem)
 
 
-def _marks_of(state: SessionPolicyState) -> set[str]:
-    applies = {_TAINTED: state.tainted, _HAS_READ: state.has_read}
+def _marks_of(*, tainted: bool, has_read: bool) -> set[str]:
+    applies = {_TAINTED: tainted, _HAS_READ: has_read}
     return set(filter(applies.get, applies))

@@ -22,7 +22,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, NamedTuple, Self, cast
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata, CheckpointTuple, PendingWrite
@@ -224,6 +224,12 @@ def _is_application_setting(name: str) -> bool:
     return not is_reserved and not name.startswith(("__pregel_", "__countermand", "countermand"))
 
 
+class LoadedCheckpoint(NamedTuple):
+    """The result of reading the checkpoint that a run starts from. ``saved`` is None for a new thread."""
+
+    saved: CheckpointTuple | None
+
+
 @dataclass
 class GraphThread:
     """A thread of a graph. Its checkpointer is used in the caller's thread or loop.
@@ -235,7 +241,7 @@ class GraphThread:
         settings: The application's entries in the run's config. A checkpointer may tell threads apart by one of them,
             such as a user, so each read and write has them all.
         changed: When anything but our own notices has last changed the thread, once ``origin`` has read that.
-        loaded: The checkpoint ``start``, if its run has ended. Any other read or write of the state drops it.
+        loaded: What ``origin`` has read, unless that has work left. Any other read or write of the state drops it.
     """
 
     graph: AnyGraph
@@ -244,7 +250,7 @@ class GraphThread:
     start: str | None = None
     settings: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
     changed: datetime | None = field(default=None, init=False)
-    loaded: CheckpointTuple | None = field(default=None, init=False, repr=False)
+    loaded: LoadedCheckpoint | None = field(default=None, init=False, repr=False)
 
     @classmethod
     def of(cls, graph: AnyGraph, config: RunnableConfig) -> Self | None:
@@ -292,12 +298,14 @@ class GraphThread:
         at: RunnableConfig | None = self.config
         while at:
             saved = await self.read(at, caller)
-            if saved is None:
-                return None
             is_first_read = not edits
             if is_first_read:
+                has_work_left = saved is not None and (awaited_nodes(saved) or saved.pending_writes)
+                self.loaded = None if has_work_left else LoadedCheckpoint(saved)
+            if saved is None:
+                return None
+            if is_first_read:
                 self.start = saved.checkpoint["id"]
-                self.loaded = None if awaited_nodes(saved) or saved.pending_writes else saved
             if self.changed is None and WRITER not in saved.metadata:
                 self.changed = datetime.fromisoformat(saved.checkpoint["ts"])
             if saga_ref := saga_ref_of(saved):
