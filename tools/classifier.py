@@ -353,7 +353,7 @@ class OutcomeClassifier:
         classes = tuple(member for member in refusals or () if isinstance(member, type))
         return ToolErrorClassifier(
             refusals=None if refusals is None else classes,
-            idempotent=self.options.get("idempotent", False),
+            idempotent=bool(self.options.get("idempotent")),
             is_read=self.effect is EffectKind.READ,
             has_probe=bool(self.options.get("probe") or self.options.get("write")),
             forwards=self.forwards,

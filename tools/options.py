@@ -111,6 +111,7 @@ class EffectOptions(ToolOptions, total=False):
         partly_done: Returns whether ``call.result`` shows only a part of the effect. That part is undone at once.
         classify: Judges ``call.error`` before all other rules: ``refused``, ``busy``, ``unavailable`` or None.
         idempotent: Whether a resent call has no second effect; by default, whether the tool takes ``idempotency_key``.
+            Or the argument that gets the key, or a field in one: ``"meta.idempotency-key"``.
         lands_within: How long the provider may take to apply a request that has reached it; by default three minutes.
             Pass the number 0 if no write can land once the tool has ended, as in your own database.
         visible_within: How long a lookup or an undo may then miss the effect; by default 10 seconds, and none with
@@ -136,7 +137,7 @@ class EffectOptions(ToolOptions, total=False):
     refusals: Sequence[type[Exception] | Predicate] | None
     partly_done: Predicate | None
     classify: Annotated[Callable[[Call], ErrorClass | None], _TAKES_CALL, _IS_SYNC] | None
-    idempotent: bool
+    idempotent: bool | Annotated[str, Field(pattern=r"^[^.]+(\.[^.]+)*$")]
     lands_within: _Duration | _Zero
     visible_within: _Duration
     interrupts_first: bool

@@ -5,7 +5,7 @@ resolve within the schema, or to a meta-schema. Patterns are ECMA-262 with the `
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, NamedTuple, NoReturn, override
 from urllib.parse import quote
@@ -112,10 +112,86 @@ def check_args(validator: Validator, value: JsonObject) -> JsonObject:
     return value
 
 
-def _applicable(schema: JsonObject) -> Iterator[JsonObject]:
-    """The schemas that apply to the arguments object: itself, the targets of its ``$ref``, and its branches."""
+def nested_keys_in(schema: JsonObject) -> Iterator[str]:
+    """Yield the dotted paths of the fields within arguments that have the name of an idempotency key."""
     seen: set[int] = set()
-    todo: list[JsonValue] = [schema]
+    todo: list[tuple[str, JsonValue]] = [("", schema)]
+    for prefix, value in todo:
+        for part in _applicable(schema, value):
+            properties = part.get("properties")
+            if isinstance(properties, dict) and id(part) not in seen:
+                seen.add(id(part))
+                yield from (prefix + name for name in properties if prefix and is_key(name))
+                todo += [(f"{prefix}{name}.", inner) for name, inner in properties.items()]
+
+
+def without_field(schema: JsonObject, path: Sequence[str]) -> JsonObject:
+    """Return a schema without the field at a path. Raises ``LookupError`` with a name for which it has no place."""
+    shown: JsonObject = json.loads(json.dumps(schema))
+    _remove_field(shown, [shown], path)
+    # A definition that was copied into its only use would still show the field.
+    for keyword in ("$defs", "definitions"):
+        if isinstance(definitions := shown.get(keyword), dict):
+            text = json.dumps(shown, ensure_ascii=False)
+            unused = [name for name in definitions if name.isidentifier() and f"#/{keyword}/{name}" not in text]
+            shown[keyword] = {name: each for name, each in definitions.items() if name not in unused}
+    return shown
+
+
+def _remove_field(root: JsonObject, schemas: Sequence[JsonValue], path: Sequence[str]) -> bool:
+    """Remove a field from the schemas of one object. Returns whether that object still has required fields."""
+    name, *rest = path
+    parts = [part for each in schemas for part in _inlined(root, each)]
+    listed = [properties for part in parts if isinstance(properties := part.get("properties"), dict)]
+    inner = [properties[name] for properties in listed if name in properties]
+    is_open = not any(listed) or any(part.get("additionalProperties") for part in parts)
+    is_object = any(part.get("type") == "object" or "object" in _as_list(part.get("type")) for part in parts)
+    if not inner and not (is_open and is_object and not rest):
+        raise LookupError(name)
+
+    if not rest:
+        for properties in listed:
+            properties.pop(name, None)
+        for part in parts:
+            if "required" in part:
+                part["required"] = [each for each in _as_list(part["required"]) if each != name]
+    elif _remove_field(root, inner, rest):
+        # The key needs its object, and only the model can give that its other fields.
+        for part in parts:
+            required = _as_list(part.get("required"))
+            if isinstance(own := part.get("properties"), dict) and name in own and name not in required:
+                part["required"] = [*required, name]
+    return any(part.get("required") for part in parts)
+
+
+def _inlined(root: JsonObject, part: JsonValue, within: tuple[JsonValue, ...] = ()) -> Iterator[JsonObject]:
+    """Yield a schema and its branches, with a copy in place of each ``$ref``: other fields may share its target."""
+    if not isinstance(part, dict):
+        return
+    ref = part.get("$ref")
+    if ref not in within and isinstance(target := _resolve_local(root, ref), dict):
+        copied: JsonObject = json.loads(json.dumps(target))
+        del part["$ref"]
+        if (part.keys() & copied.keys()) - {"title", "description"}:
+            part["allOf"] = [*_as_list(part.get("allOf")), copied]
+        else:
+            part.update(copied | part)
+        yield from _inlined(root, part, (*within, ref))
+        return
+    yield part
+    for keyword in _BRANCHES:
+        for branch in _as_list(part.get(keyword)) or [part.get(keyword)]:
+            yield from _inlined(root, branch, within)
+
+
+def _as_list(value: JsonValue) -> list[JsonValue]:
+    return value if isinstance(value, list) else []
+
+
+def _applicable(schema: JsonObject, start: JsonValue = None) -> Iterator[JsonObject]:
+    """The schemas that apply to the arguments, or to ``start``: itself, the targets of its ``$ref``, its branches."""
+    seen: set[int] = set()
+    todo: list[JsonValue] = [schema if start is None else start]
     while todo:
         part = todo.pop(0)
         # References can form a cycle.

@@ -49,6 +49,7 @@ from countermand.tools.adapters.internals import (
     start,
     without_injected,
 )
+from countermand.tools.adapters.key_place import KeyPlace
 from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.call import Call, defaults_of
 from countermand.tools.callbacks import Function, call_function
@@ -71,15 +72,24 @@ class InjectedStepParameters:
     Attributes:
         keys: The parameters that get the step's idempotency key.
         contexts: The parameters that get its ``StepContext``.
+        nested_key: The field within an argument that gets the key.
     """
 
     keys: frozenset[str]
     contexts: frozenset[str]
+    nested_key: KeyPlace | None = None
 
-    def values(self, step: StepContext) -> dict[str, object]:
-        """Return each parameter's value: the step's idempotency key, or its ``StepContext``."""
+    @property
+    def exist(self) -> bool:
+        """Whether the step gives the tool anything, and so its key."""
+        return bool(self.keys or self.contexts or self.nested_key)
+
+    def added_to(self, arguments: Mapping[str, object], step: StepContext) -> dict[str, object]:
+        """Return a call's arguments with the step's idempotency key, and its ``StepContext``."""
         step = step.for_tool()
-        return {**dict.fromkeys(self.keys, step.key), **dict.fromkeys(self.contexts, step)}
+        if self.nested_key:
+            arguments = self.nested_key.filled(arguments, step.key)
+        return {**arguments, **dict.fromkeys(self.keys, step.key), **dict.fromkeys(self.contexts, step)}
 
 
 @dataclass(frozen=True)
@@ -93,6 +103,7 @@ class SagaToolDefinition:
         declared: What its decorator was given.
         parameters: The parameters that its step fills.
         may_be_pending: Whether its return annotation includes ``Pending``.
+        original: What its decorator was applied to.
     """
 
     tool: ToolSpec
@@ -101,6 +112,7 @@ class SagaToolDefinition:
     declared: ToolDeclaration
     parameters: InjectedStepParameters
     may_be_pending: bool = False
+    original: object = None
 
     @property
     def results(self) -> ResultSerializer:
@@ -174,10 +186,7 @@ class ToolInvocation:
 
     def _arguments(self, step: StepContext | None) -> Mapping[str, object]:
         """The call's arguments, together with those that its step supplies, such as the idempotency key."""
-        arguments = dict(self.arguments)
-        if step:
-            arguments.update(self.tool.definition.parameters.values(step))
-        return arguments
+        return self.tool.definition.parameters.added_to(self.arguments, step) if step else self.arguments
 
 
 class TransactionScope(Protocol):

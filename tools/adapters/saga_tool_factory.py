@@ -34,6 +34,7 @@ from countermand.tools import name_index
 from countermand.tools.adapters.call_context import on_application_loop, with_call_context
 from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
 from countermand.tools.adapters.json_schema import args_model
+from countermand.tools.adapters.key_place import KeyPlace
 from countermand.tools.adapters.mcp_results import McpResultSerializer, is_mcp_tool
 from countermand.tools.adapters.result_serialization import results_for
 from countermand.tools.adapters.saga_tool import (
@@ -66,7 +67,7 @@ def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
     spec = with_call_context(replace(spec, site=site))
     if spec.outbox:
         _check_needs_no_graph(tool)
-    return _wrap(tool, replace(bare, tool=spec))
+    return _wrap(tool, replace(bare, tool=spec, original=target))
 
 
 def declare_builtin(spec: ToolSpec) -> SagaTool:
@@ -93,8 +94,10 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
     argument_names = _argument_names(tool)
     _check_config_argument(tool, argument_names, hints)
 
-    parameters = _step_parameters(tool, argument_names, hints)
+    parameters = _step_parameters(tool, argument_names, hints, declared.options.get("idempotent"))
     tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
+    if parameters.nested_key:
+        tool = parameters.nested_key.hidden_in(tool)
     declared = _with_keys(declared, tool, parameters)
     returns = hints.get("return", Any)
     is_mcp = is_mcp_tool(tool)
@@ -154,27 +157,35 @@ def _check_config_argument(tool: BaseTool, argument_names: Collection[str], hint
 
 
 def _step_parameters(
-    tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object]
+    tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object], idempotent: object
 ) -> InjectedStepParameters:
-    """Find the parameters that the step fills: an idempotency key by its name, a ``StepContext`` by its type."""
+    """Find the parameters that the step fills: the key by its name or its place, a ``StepContext`` by its type."""
     # The code's parameters count too, because a custom ``args_schema`` may leave out what the model must not pass.
     names = {*argument_names, *signature_of(code_of(tool)).parameters}
+    place = tuple(idempotent.split(".")) if isinstance(idempotent, str) else ()
+    if place and place[0] not in argument_names:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: idempotent is {idempotent!r}, and it has no argument {place[0]!r}: choose from "
+            f"{', '.join(argument_names)}"
+        )
     return InjectedStepParameters(
-        keys=frozenset(name for name in names if is_key(name)),
+        keys=frozenset(name for name in names if is_key(name) or (name,) == place),
         contexts=frozenset(name for name in names if hints.get(name) is StepContext),
+        nested_key=KeyPlace(place, tool.args_schema) if len(place) > 1 else None,
     )
 
 
 def _with_keys(declared: ToolDeclaration, tool: BaseTool, parameters: InjectedStepParameters) -> ToolDeclaration:
     """Apply the reserved parameter ``idempotency_key``, by which a tool declares that its provider takes keys."""
-    gets_key = bool(parameters.keys or parameters.contexts)
     for option in ("undo_by", "probe_by"):
-        if declared.options.get(option) in {"key", "fenced_key"} and not gets_key:
+        if declared.options.get(option) in {"key", "fenced_key"} and not parameters.exist:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: {option}= names a key that the tool never gets: take a parameter "
-                "idempotency_key, and send it to the provider"
+                "idempotency_key and send it to the provider, or name its place in idempotent="
             )
-    return replace(declared, options=AllOptions(idempotent=bool(parameters.keys)) | declared.options)
+    # A saga stores only whether the tool is idempotent. The place matters to the tool's code alone.
+    is_idempotent = bool(declared.options.get("idempotent", parameters.keys))
+    return replace(declared, options=declared.options | AllOptions(idempotent=is_idempotent))
 
 
 def _check_needs_no_graph(tool: BaseTool) -> None:
@@ -298,7 +309,7 @@ def _forward(
 
         call = call_of(args, step)
         with classifier.classifying_errors(call):
-            result = await call_function(run, tool, arguments | parameters.values(step))
+            result = await call_function(run, tool, parameters.added_to(arguments, step))
         return record_result(call.with_result(result), classifier)
 
     return forward
