@@ -70,6 +70,11 @@ class ToolRegistry:
         self.added = self.added | {tool.name: tool for tool in tools.declared if tool.name not in self.given}
         self._replaceable -= tools.keys()
 
+    @property
+    def registered(self) -> dict[str, DeclaredTool]:
+        """The tools of the constructor and of ``add``, by name."""
+        return {tool.declaration.name: tool for tool in self.given.declared} | self.added
+
     def allow_replacements(self) -> None:
         """Let each added tool be added once more, as by a server's lifespan that runs again."""
         self._replaceable = set(self.added)

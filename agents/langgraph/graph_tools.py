@@ -159,6 +159,10 @@ class GraphTools:
         own = self._own.get(name)
         return own.definition.tool if isinstance(own, SagaTool) else self._of_application.find_own(name)
 
+    def is_registered(self, name: str) -> bool:
+        """Whether the application was given a declared tool of this name."""
+        return name in self._of_application.given or name in self._of_application.added
+
     def is_shadowed(self, tool: ToolSpec) -> bool:
         """Whether a tool's name stands for another tool, with other parameters. A subagent may have such a tool."""
         if len(name_index.variants(tool.name)) == 1:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context
+from copy import copy
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import version
@@ -24,6 +25,7 @@ from uuid import UUID
 
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
+from langchain_core.tools import BaseTool
 from langgraph import errors, func
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
@@ -262,6 +264,18 @@ def is_unset(field: str) -> bool:
     with suppress(KeyError):  # The graph's state has no such field.
         return not ensure_config().get("configurable", {})[_READ]([field])
     return False
+
+
+def with_tools(node: ToolNode, tools: Iterable[BaseTool]) -> ToolNode:
+    """A copy of a tool node with other tools, which have the same names and injected arguments."""
+    copied: Any = copy(node)
+    # The functions that a node runs are its bound methods.
+    vars(copied).update(
+        _tools_by_name={tool.name: tool for tool in tools},
+        func=copied._func,  # noqa: SLF001
+        afunc=copied._afunc,  # noqa: SLF001
+    )
+    return copied
 
 
 def middleware_of(runnable: object) -> object:

@@ -36,6 +36,7 @@ class Countermand(CoreApplication[ServingEngine]):
     Args:
         tools: The tools and toolsets to register, so that any process can undo their calls.
             A tool that is declared when its module is imported needs no registration. See also ``add``.
+            ``wrap`` puts each in the place of its undeclared original.
         name: Processes with the same name share a task queue, and undo the calls of those that have died. Required,
             except on embedded servers. There the default is like ``travel.app``, and an undo needs the same folder.
         lease: How long after its process has died a saga's rollback begins, unless its run is resumed. A call that

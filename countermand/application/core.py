@@ -17,6 +17,7 @@ from temporalio.worker import Interceptor
 
 from countermand._env_file import load_env_file
 from countermand.agents.langgraph.approvals import ApprovalForm
+from countermand.agents.langgraph.declared_copies import with_declared_copies
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import (
@@ -215,6 +216,8 @@ class CoreApplication[EngineT: ApplicationEngine]:
             check=check,
             may_end_early=may_end_early,
         )
+        if Pregel in type(graph).__mro__:  # A test's mock passes ``isinstance``, and has no nodes.
+            graph = with_declared_copies(graph, self.activities.registry.registered)
         wrapped = wrap(graph, WrapArguments(self, self._begin, options, lambda: self._running_engine().run_throttle))
         if wrapping_of(wrapped):  # A test's mock has no tools.
             self.activities.registry.discover(tools_in(wrapped).values())

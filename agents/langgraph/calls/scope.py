@@ -27,6 +27,7 @@ from countermand.agents.langgraph.calls.results import as_content
 from countermand.agents.langgraph.calls.step_call import StepCall
 from countermand.agents.langgraph.calls.task_context import CompositeCall, TaskContext
 from countermand.agents.langgraph.calls.tool_runner import running_tool
+from countermand.agents.langgraph.declared_copies import not_applied
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.table.rows import CallSite
 from countermand.agents.langgraph.tool_arguments import comparable_json
@@ -285,6 +286,8 @@ class CallScope:
         if name in policy.ruled_tools:
             # The call would bypass the saga, and with it the rule.
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
+        if self.transaction.graph_tools.is_registered(name):
+            self._stop(not_applied(name, "the graph has called an undeclared tool of that name"))
         if self.counts_as_read(name):
             return
 
