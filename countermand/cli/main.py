@@ -147,9 +147,10 @@ _add_command(
     _DEVELOP,
     """Say what to declare for a graph; with a message, test its undos under faults.
 
-    Without a message, nothing runs: it lists what each tool promises, and prints the lines to add. With one, your tools
-    really run, once for each fault at each write; the model is asked once, and then replayed.
-    Exit codes: 0 passed; 1 a question must be answered, a run has failed, or an error; 2 usage.
+    Without a message, nothing runs: it lists what each tool promises, and asks for what is missing. With one, your
+    tools really run, once for each fault at each write, and it also shows what they return and change. The model is
+    asked once, and then replayed.
+    Exit codes: 0 passed; 1 a run has failed, or without a message a question must be answered, or an error; 2 usage.
 
     Example: countermand check app:agent
     """,

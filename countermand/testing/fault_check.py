@@ -5,10 +5,11 @@ memory. Each later run replays that bundle with one fault, such as a lost respon
 remains, that run fails, and says what to declare.
 """
 
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
-from itertools import chain, combinations, pairwise
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import combinations, pairwise
 from pathlib import Path
 from typing import Any, cast
 
@@ -17,7 +18,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.application.client import Countermand
 from countermand.saga.client.loop_bridge import blocking
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import LASTING, CauseKind, Residual, ResidualStatus
 from countermand.saga.model.types import JsonObject
@@ -34,13 +35,25 @@ from countermand.testing.provider_state import ProviderState, result_of
 from countermand.testing.recorded_responses import ArgumentOverride
 from countermand.testing.replay.bundle import BundledAnswer, BundledMessage, ReplayBundle, load_bundle
 from countermand.testing.replay.driver import NO_FAULT, ReplayDriver, ReplayRun, open_driver, placeholder_keys
-from countermand.testing.replay.findings import findings_of_no_effect, findings_of_residuals, findings_of_state
-from countermand.testing.replay.options import ReplayOptions
+from countermand.testing.replay.findings import (
+    findings_of_false_refusal,
+    findings_of_no_effect,
+    findings_of_residuals,
+    findings_of_state,
+)
+from countermand.testing.replay.observations import CallWatcher
+from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
 from countermand.testing.replay.player import ObservedAttempt, RealTools, undeclared_tools_in
 from countermand.testing.replay.report import CheckReport, Finding, RunReport, diff_of
 
 _NOT_REPEATABLE = "A second customer's calls were refused. To test this, use a message that can succeed three times."
 _PLAIN = "plain and wrapped"
+_TEST_ONLY_THE_UNDO = {
+    InjectedFault.ROLLBACK,
+    InjectedFault.LATE_REQUEST,
+    InjectedFault.KILL,
+    InjectedFault.FAILING_UNDO,
+}
 
 
 class CheckFailed(AssertionError):
@@ -64,8 +77,8 @@ async def acheck(
 ) -> CheckReport:
     """Compare a conversation with and without Countermand, and then run it once for each fault. The tools really run.
 
-    The model is asked only in the first run. Each run is ``isolated``, and revokes what it has committed. No fault is
-    tried unless the conversation passes without one. ``check`` is the same for sync code.
+    The model is asked only in the first run. Each run is ``isolated``, and revokes what it has committed. Each failure
+    is reported once. ``check`` is the same for sync code.
 
     Args:
         subject: A wrapped graph, or a name that ``--graph`` takes; or a ``Countermand``, to check other code.
@@ -111,11 +124,13 @@ async def run_check(
     faults: Collection[InjectedFault],
     progress: Callable[[RunReport], None],
     names: ApplicationNames | None = None,
+    review: Callable[[ReplayDriver], None] | None = None,
 ) -> CheckReport:
     """Do what ``acheck`` does, and return the report of a failure too.
 
     With ``names``, a fresh process runs the undos after a kill. A test has none: it may have connected the tools to a
-    test system by patches, which that process would lack.
+    test system by patches, which that process would lack. ``review`` is called after the last run, also if no fault
+    could be tried, with a driver whose ``observations`` have the calls of the first run.
     """
     first = messages[0]
     bundle = load_bundle(first) if isinstance(first, Path) else _script_of(messages, by_name=isinstance(subject, str))
@@ -125,7 +140,11 @@ async def run_check(
         driver = stack.enter_context(open_driver(subject, bundle, options, is_scripted=not isinstance(first, Path)))
         if names and InjectedFault.KILL in faults:
             driver.fresh_process = await stack.enter_async_context(FreshProcess.started(names))
+        driver.watcher = review and CallWatcher(driver.observations.calls, options.state)
         without_fault, first_run = await driver.run(asks_model=driver.is_scripted)
+        driver.watcher = None
+        if review:
+            stack.callback(review, driver)
         async for run in _FaultCheck(driver, first_run, faults, edit).runs(without_fault):
             runs.append(run)
             progress(run)
@@ -152,6 +171,45 @@ def _script_of(inputs: Sequence[object], *, by_name: bool) -> ReplayBundle:
     return ReplayBundle(format=2, served=is_chat, messages=tuple(messages))
 
 
+@dataclass
+class _KnownFailures:
+    """Reports each failure once. An undo that never works would otherwise fail every run, and get each fault's advice.
+
+    Attributes:
+        broken_undos: The tools whose undos have failed without any fault of their own.
+        blocked: The number of runs that have shown nothing new.
+    """
+
+    broken_undos: set[str] = field(default_factory=set[str])
+    blocked: int = 0
+    _reported: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+
+    @property
+    def exist(self) -> bool:
+        return bool(self._reported)
+
+    def new_in(self, run: RunReport) -> Iterator[RunReport]:
+        """Yield the report with only its new findings, unless it has nothing but known ones."""
+        # What is no tool's fault may follow from what an earlier run has left at the providers.
+        is_first = not self.exist
+        new: list[Finding] = []
+        for finding in run.findings:
+            is_of_broken_undo = finding.blames_undo and finding.tool in self.broken_undos
+            if (
+                (finding.tool or is_first)
+                and not is_of_broken_undo
+                and (finding.tool, finding.advice) not in self._reported
+            ):
+                self._reported.add((finding.tool, finding.advice))
+                new.append(finding)
+        if run.fault in {InjectedFault.NONE, InjectedFault.ROLLBACK}:
+            self.broken_undos |= {finding.tool for finding in new if finding.blames_undo}
+        if new or not run.finding:
+            yield run.with_findings(new)
+        else:
+            self.blocked += 1
+
+
 @dataclass(frozen=True)
 class _FaultCheck:
     """Chooses the runs of a check from what its ``first`` run, without a fault, has done."""
@@ -160,6 +218,7 @@ class _FaultCheck:
     first: ReplayRun
     faults: Collection[InjectedFault]
     edit: Callable[[], object] | None
+    known: _KnownFailures = field(default_factory=_KnownFailures)
 
     async def runs(self, without_fault: RunReport) -> AsyncGenerator[RunReport]:
         """Yield the reports of all runs."""
@@ -168,28 +227,64 @@ class _FaultCheck:
             raise CountermandError(f"without a fault, a declared tool must have an effect, and none has{why}")
         comparison = await self._compare_with_plain()
         yield comparison
-        yield without_fault.model_copy(update={"notes": (*without_fault.notes, *self._notes())})
-        if comparison.finding or without_fault.finding:
+        for report in self.known.new_in(without_fault):
+            yield report.model_copy(update={"notes": (*report.notes, *self._notes())})
+        if comparison.finding or not (self.first.is_repeatable and self.first.real_writes):
             return
 
+        async for run in self._with_faults():
+            for report in self.known.new_in(run):
+                yield report
+        if self.known.blocked:
+            note = "They can show nothing new until the failures above are repaired."
+            yield RunReport(name=counted(self.known.blocked, "more run"), notes=(note,), is_skipped=True)
+
+    async def _with_faults(self) -> AsyncGenerator[RunReport]:
+        misjudged: list[Callable[[], RunReport]] = []
         for invalid in self._invalid_arguments() if InjectedFault.INVALID_ARGUMENT in self.faults else ():
-            yield await self._with_invalid_argument(invalid)
+            judge = await self._with_invalid_argument(invalid)
+            if (report := judge()).finding:
+                # It proposes a refusal, and a later run may show the same answer together with a change.
+                misjudged.append(judge)
+            else:
+                yield report
+
+        async for report in self._at_each_write():
+            yield report
+        for run_with_others in self._runs_with_others():
+            if self.known.broken_undos:
+                self.known.blocked += 1
+            else:
+                yield await run_with_others()
+        for judge in misjudged:
+            yield judge()
+
+    async def _at_each_write(self) -> AsyncGenerator[RunReport]:
         not_killed: set[str] = set()
         for point in self._fault_points():
-            report, run = await self.driver.run(point)
+            if point.tool in self.known.broken_undos and point.fault in _TEST_ONLY_THE_UNDO:
+                self.known.blocked += 1
+                continue
+            try:
+                report, run = await self.driver.run(point)
+            except ReplayOptionInvalid:
+                if not self.known.exist:
+                    raise
+                # What an earlier run has left at the providers keeps this one from its call.
+                self.known.blocked += 1
+                continue
             yield report
-            if report.finding and point.fault is InjectedFault.ROLLBACK:
-                # All later faults would be blamed for an undo that never works.
-                return
             if point.fault is InjectedFault.KILL and not report.finding:
                 not_killed |= run.injector.undone_here
         if not_killed:
             yield self._skipped_kill(not_killed)
+
+    def _runs_with_others(self) -> Iterator[Callable[[], Awaitable[RunReport]]]:
         if InjectedFault.OTHER_CUSTOMERS in self.faults:
-            yield await self._with_other_customers()
+            yield self._with_other_customers
         # No undo removes the person's change, so it would still be at the providers in any later run.
         if InjectedFault.EDITED_MEANWHILE in self.faults and self.edit is not None:
-            yield await self._with_edit()
+            yield self._with_edit
 
     async def _compare_with_plain(self) -> RunReport:
         """Name how the conversation differs without Countermand. Only an unexpected rollback fails the check.
@@ -287,23 +382,33 @@ class _FaultCheck:
         keys = [write.call.step_key for write in self.first.real_writes if write.tool.name == tool and write.changed]
         return self.first.player.attempts.get(keys[0]) if keys else None
 
-    async def _with_invalid_argument(self, invalid: ArgumentOverride) -> RunReport:
+    async def _with_invalid_argument(self, invalid: ArgumentOverride) -> Callable[[], RunReport]:
+        """Make the run, and return a function that judges it by all that has been observed by then."""
         fault = InjectedFault.INVALID_ARGUMENT
         async with self.driver.running(FaultPoint(fault, invalid.tool, argument=invalid.argument)) as run:
             await run.observed.revoke(await self.driver.converse(run, invalid))
+        return partial(self._judge_invalid_argument, invalid, run)
+
+    def _judge_invalid_argument(self, invalid: ArgumentOverride, run: ReplayRun) -> RunReport:
+        fault = InjectedFault.INVALID_ARGUMENT
         name = f"{fault} at {describe_call(invalid.tool, {invalid.argument: invalid.value})}"
         # The run has no target if the tool's schema or the policy has refused the call.
         target = run.injector.target
         if target and target.call.step_key not in run.player.attempts:
             note = "The tool interrupts before it uses that value."
             return RunReport(name=name, fault=fault, notes=(note,), is_skipped=True)
-        return RunReport(name=name, fault=fault, finding=next(self._misjudged(run, filter(None, [target])), None))
+        return RunReport(name=name, fault=fault).with_findings(self._misjudged(run, filter(None, [target])))
 
     def _misjudged(self, run: ReplayRun, writes: Iterable[ObservedWrite]) -> Iterator[Finding]:
         for write in writes:
             attempt = run.player.attempts.get(write.call.step_key)
             if attempt and not write.changed and (success := self._success_of(write.tool.name)):
-                yield from findings_of_no_effect(write, attempt, success)
+                with_change = self.driver.observations.with_change[write.tool.name]
+                yield from findings_of_no_effect(write, attempt, success, with_change)
+            elif attempt and write.changed.difference(
+                *(each.changed for each in run.injector.writes if each is not write)
+            ):
+                yield from findings_of_false_refusal(write, attempt)
 
     # Undos that meet the changes of others.
 
@@ -320,11 +425,11 @@ class _FaultCheck:
 
         edited = after_commit.differing(after_edit)
         not_edited = after_edit.differing(after_revoke) - edited
-        finding = next(findings_of_state(run.observed, after_edit, after_revoke, not_edited), None)
+        findings = [*findings_of_state(run.observed, after_edit, after_revoke, not_edited)]
         if not edited or not self._has_repeated(run, 1):
             advice = "Let the conversation commit, and let edit= change what the state shows."
-            finding = Finding(problem="the edit was not tried", advice=advice)
-        return RunReport(name=fault, fault=fault, finding=finding)
+            findings = [Finding(problem="the edit was not tried", advice=advice)]
+        return RunReport(name=fault, fault=fault).with_findings(findings)
 
     def _has_repeated(self, run: ReplayRun, times: int) -> bool:
         """Whether each conversation of a run has made as many writes as that of the first run."""
@@ -342,16 +447,18 @@ class _FaultCheck:
                 writes = run.injector.writes
                 # An update rightly changes nothing if an earlier customer has set the same value.
                 must_change = [write for write in writes if not (write.tool.is_restorable and write.was_accepted)]
-                finding = next(chain(self._misjudged(run, must_change), _counters_among(writes)), None)
-                if finding or not self._has_repeated(run, times):
+                findings = [*self._misjudged(run, must_change), *_counters_among(writes)]
+                if findings or not self._has_repeated(run, times):
                     # It is no fault if the first customer has taken the only seat.
                     await run.observed.revoke(run.observed.saga_ids)
-                    notes = () if finding else (_NOT_REPEATABLE,)
-                    return RunReport(name=fault, fault=fault, finding=finding, notes=notes, is_skipped=not finding)
+                    notes = () if findings else (_NOT_REPEATABLE,)
+                    return RunReport(name=fault, fault=fault, notes=notes, is_skipped=not findings).with_findings(
+                        findings
+                    )
             findings = await _revoke_out_of_order(run.observed, saga_ids[1], saga_ids[2], states)
         if not findings and _made_once(run.observed, *states[:3]):
             findings = await self._revoke_first_of_two()
-        return RunReport(name=fault, fault=fault, finding=next(iter(findings), None))
+        return RunReport(name=fault, fault=fault).with_findings(findings)
 
     async def _revoke_first_of_two(self) -> list[Finding]:
         """Look for an undo that deletes what its call has created for later customers too, such as a shared folder."""
@@ -374,6 +481,7 @@ class _FaultCheck:
                 problem="the first customer's undos have removed something that the second has relied on",
                 diff=diff_of(with_both.describe(lost), with_second.describe(lost)),
                 advice="Declare a get-or-create restorable, or let its undo keep an object that others still use.",
+                tool=", ".join(sorted({write.tool.name for write in run.injector.writes if write.undo_changed & lost})),
             )
         ]
 
@@ -448,6 +556,7 @@ def _counters_among(writes: Sequence[ObservedWrite]) -> Iterator[Finding]:
                     problem=f"{later.description} has set {name or 'its value'} to {earlier_numbers[name]}, "
                     f"and then to {number}",
                     advice="No old value can restore a counter: declare the tool compensable, with its inverse.",
+                    tool=later.tool.name,
                 )
 
 

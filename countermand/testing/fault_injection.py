@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
@@ -36,7 +36,6 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     undo_activity_name,
 )
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
 from countermand.saga.model.lossy_results import load_result
 from countermand.saga.model.pending import StillPending
@@ -49,7 +48,6 @@ from countermand.testing.fresh_process import FreshProcess
 from countermand.testing.harness import ToolInterceptor, failure, input_of
 from countermand.testing.provider_state import ProviderState
 from countermand.testing.recorded_responses import replacing
-from countermand.testing.tool_memory import ToolMemory
 from countermand.tools.restorable.field_paths import changes_between
 
 _RunActivity = Callable[[], Awaitable[object]]
@@ -122,7 +120,6 @@ class ObservedWrite:
         message: Names the user's message that has caused it.
         earlier: The number of earlier writes of the same tool in this run.
         context: The activity's context variables, in which the tool's functions find their connections.
-        memory: In a run with a kill, its tool's variables from before the call.
         was_accepted: Whether the tool has returned a result, or said that the call is pending.
         was_pending: Whether it has said the latter.
         result: What the tool returned, even if a fault hid that from the saga.
@@ -138,7 +135,6 @@ class ObservedWrite:
     message: str
     earlier: int
     context: contextvars.Context
-    memory: ToolMemory | None = None
     was_accepted: bool = False
     was_pending: bool = False
     result: JsonObject | None = None
@@ -253,7 +249,6 @@ class FaultInjector(ToolInterceptor):
         self._read_state = read_state
         self._stop_model = stop_model
         self._restorers: list[Callable[[], None]] = []
-        self._lost_memory = ExitStack()
         self._early_undo: asyncio.Task[object] | None = None
         self._worker_loop: asyncio.AbstractEventLoop | None = None
 
@@ -269,7 +264,7 @@ class FaultInjector(ToolInterceptor):
 
     @property
     def fault_name(self) -> str:
-        """The fault that was really tested. Undos that stay in their process lose only contexts and variables."""
+        """The fault that was really tested. Undos that stay in their process lose only their contexts."""
         return "lost context" if self.point.fault is InjectedFault.KILL and self.undone_here else self.point.fault
 
     async def probe_misses(self, write: ObservedWrite) -> bool:
@@ -289,13 +284,11 @@ class FaultInjector(ToolInterceptor):
 
     def restore_tools(self) -> None:
         """Restore the sagas' tools and undo contexts, which the process drops after a commit or a simulated kill."""
-        self._lost_memory.close()
         for restore in self._restorers:
             restore()
 
     async def clean_up(self, writes: Sequence[ObservedWrite]) -> None:
         """Undo those of the writes that no saga has undone, using the real results that a fault may have hidden."""
-        self._lost_memory.close()
         for write in reversed(writes):
             tool = write.tool
             if not tool.undo or write.result is None or write.was_undone:
@@ -351,7 +344,6 @@ class FaultInjector(ToolInterceptor):
             message=self.message,
             earlier=sum(other.tool.name == tool.name for other in self.writes),
             context=contextvars.copy_context(),
-            memory=ToolMemory(tool) if self.point.fault is InjectedFault.KILL else None,
         )
         self.writes.append(write)
 
@@ -501,22 +493,9 @@ class FaultInjector(ToolInterceptor):
             # The gap is found. Without these tools, the rollback could not finish.
             self.restore_tools()
             return
-        async with heartbeats():
-            state = await self.state()
-            if self._fresh_process:
-                self._undoes_elsewhere = await self._fresh_process.shares(state)
-            await self._lose_memory(state)
-
-    async def _lose_memory(self, state: ProviderState) -> None:
-        """Set back the variables of each write's tool, unless the ``state`` shows that they are its provider."""
-        for write in self.writes[::-1]:
-            # If the state does not show a write's effect, it can't show where that is kept.
-            if write.memory is None or not write.changed:
-                continue
-            with ExitStack() as lost, suppress(CountermandError):
-                lost.enter_context(write.memory.lost())
-                if not state.differing(await self.state()):
-                    self._lost_memory.push(lost.pop_all())
+        if self._fresh_process:
+            async with heartbeats():
+                self._undoes_elsewhere = await self._fresh_process.shares(await self.state())
 
     # Undos.
 

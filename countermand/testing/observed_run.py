@@ -10,6 +10,7 @@ from countermand.saga.history.segments import read_state
 from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import LASTING, Residual, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.revoking import NotRevocable, revoke_as
 from countermand.testing.fault_injection import FaultInjector, ObservedWrite
 from countermand.testing.harness import final_report
@@ -77,6 +78,13 @@ class ObservedRun:
             if residual and not _is_expected(write, residual):
                 unresolved.append((write, residual))
         return unresolved
+
+    def was_refused(self, write: ObservedWrite) -> bool:
+        """Whether its saga reports that a write had no effect."""
+        report = self.reports.get(write.call.saga_id)
+        steps = report.steps if report else ()
+        is_refused = any(step.key == write.call.step_key and step.outcome is CallOutcome.REFUSED for step in steps)
+        return is_refused and not write.was_undone
 
     def irreversible_paths(self, saga_id: str = "") -> set[str]:
         """Return the state paths that the irreversible calls of a saga, or by default of all, have changed."""

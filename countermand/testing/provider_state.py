@@ -4,13 +4,14 @@ import asyncio
 import inspect
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from functools import cached_property
 from typing import cast
 
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
+from countermand.agents.langgraph.transaction.run_recorder import for_recording
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
@@ -75,6 +76,36 @@ def changes_between(before: JsonValue, after: JsonValue, path: str = "state") ->
             yield f"{path}: {_as_text(after)}"
 
 
+def recorded_changes(before: ProviderState, after: ProviderState) -> tuple[str, ...]:
+    """The lines of ``changes_between`` two readings, without secrets."""
+    old = without_shared_parts(before.value, after.value)
+    new = without_shared_parts(after.value, before.value)
+    return tuple(changes_between(for_recording(old), for_recording(new)))
+
+
+def overwritten_fields(before: ProviderState, after: ProviderState) -> JsonObject | None:
+    """The new values, if two readings differ only in plain fields that one object had already. Secrets are masked."""
+    old, new = before.value, after.value
+    while True:
+        match old, new:
+            case list(), list():
+                removed = [item for item in old if item not in new]
+                added = [item for item in new if item not in old]
+                if not len(removed) == len(added) == 1:
+                    return None
+                old, new = removed[0], added[0]
+            case dict(), dict() if old.keys() == new.keys() and old != new:
+                changed = {name: value for name, value in new.items() if value != old[name]}
+                if not any(isinstance(value, dict | list) for value in changed.values()):
+                    return cast("JsonObject", for_recording(changed))
+                name, *others = changed
+                if others:
+                    return None
+                old, new = old[name], new[name]
+            case _:
+                return None
+
+
 def without_shared_parts(value: JsonValue, other: JsonValue) -> JsonValue:
     """Return a state without the rows that another state has too, since masking thousands would take seconds.
 
@@ -86,7 +117,7 @@ def without_shared_parts(value: JsonValue, other: JsonValue) -> JsonValue:
     return {key: without_shared_parts(part, other.get(key)) for key, part in value.items() if key not in shared}
 
 
-def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[ProviderState]]:
+def state_reader(state: Callable[[], object]) -> Callable[[], Coroutine[None, None, ProviderState]]:
     """Make the user's state function callable from a worker. It runs on this loop, which may own its connections."""
     loop = asyncio.get_running_loop()
 

@@ -5,9 +5,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, cast
 
 from cyclopts import Parameter
 
@@ -37,9 +36,11 @@ from countermand.testing.fault_check import run_check
 from countermand.testing.fault_injection import InjectedFault
 from countermand.testing.fresh_process import ApplicationNames
 from countermand.testing.harness import prepare_graph
+from countermand.testing.replay.driver import ReplayDriver
 from countermand.testing.replay.options import ReplayOptions
 from countermand.testing.replay.report import RunReport
 from countermand.testing.review.gaps import review
+from countermand.testing.review.report import Review
 
 _WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of a run that fails."
 
@@ -80,12 +81,13 @@ async def check(
 
     if bundle is None:
         turns = message or [*map(_parsed, inputs)]
-        subject, context = _graph_and_context(chosen, user, configurable, is_chat=bool(message))
+        sagas, loaded = _load(chosen)
+        subject, context = _graph_and_context(chosen, sagas, loaded, user, configurable, is_chat=bool(message))
     elif configurable:
         raise CommandError("a bundle has its own config: omit --configurable", USAGE)
     else:
         # A bundle has its own user and context, and its graph is loaded without an API key.
-        turns, subject, context = [bundle], chosen, None
+        turns, subject, context, loaded = [bundle], chosen, None, None
 
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
@@ -95,18 +97,21 @@ async def check(
 
     if not yes:
         _confirm()
+    printer = _RunPrinter(loaded, json_output=json_output)
     report = await run_check(
         subject,
         turns,
         ReplayOptions(state=read_state, stage=prepare, context=context),
         edit=persons_edit,
         faults=fault or [*InjectedFault],
-        progress=partial(_show, json_output=json_output),
+        progress=printer.show_run,
         names=ApplicationNames(chosen, state, stage) if state else None,
+        review=printer.show_review,
     )
 
     if json_output:
-        print_json({"passed": report.passed, **report.model_dump(mode="json")})
+        reviewed = printer.review.model_dump(mode="json") if printer.review else {}
+        print_json({"passed": report.passed, **report.model_dump(mode="json"), **reviewed})
     else:
         stdout().print(report.summary)
         if state is None:
@@ -119,7 +124,8 @@ def _review(chosen: str, *, json_output: bool) -> int:
     with redirect_stdout(sys.stderr):
         sagas, graph = _load(chosen)
         report = review(graph, sagas)
-    print_result({"passed": report.passed, **report.model_dump(mode="json")}, str(report), as_json=json_output)
+    text = f"{report}\n\n{report.verdict}"
+    print_result({"passed": report.passed, **report.model_dump(mode="json")}, text, as_json=json_output)
     return 0 if report.passed else ERROR
 
 
@@ -131,9 +137,8 @@ def _load(chosen: str) -> tuple[Countermand, ChatGraph]:
 
 
 def _graph_and_context(
-    chosen: str, user: str | None, configurable: Sequence[str], *, is_chat: bool
+    chosen: str, sagas: Countermand, loaded: ChatGraph, user: str | None, configurable: Sequence[str], *, is_chat: bool
 ) -> tuple[AnyGraph, object]:
-    sagas, loaded = _load(chosen)
     principal = Principal(user=checked_account("--user", user or local_user()))
     context = context_for(loaded.context_schema, principal)
 
@@ -166,8 +171,22 @@ def _confirm() -> None:
         raise CommandError("nothing was run", USAGE)
 
 
-def _show(run: RunReport, *, json_output: bool) -> None:
-    if json_output:
-        print_progress(run.name)
-    else:
-        stdout().print(str(run), soft_wrap=True)
+class _RunPrinter:
+    """Prints each run when it ends, and then the review of the ``graph``, which is by default the one that has run."""
+
+    def __init__(self, graph: AnyGraph | None, *, json_output: bool) -> None:
+        self.review: Review | None = None
+        self._graph = graph
+        self._json_output = json_output
+        self._said: dict[str, str] = {}
+
+    def show_run(self, run: RunReport) -> None:
+        if self._json_output:
+            print_progress(run.name)
+        else:
+            stdout().print(run.text(self._said), soft_wrap=True)
+
+    def show_review(self, driver: ReplayDriver) -> None:
+        self.review = review(cast("AnyGraph", self._graph or driver.graph), driver.sagas, driver.observations)
+        if not self._json_output:
+            stdout().print(f"\n{self.review}\n", soft_wrap=True)

@@ -19,9 +19,11 @@ from functools import cached_property, partial
 from itertools import chain
 from typing import cast
 
+from langchain_core.callbacks import BaseCallbackHandler
+
 from countermand.agents.langgraph.graph_tools import handoffs_in
 from countermand.agents.langgraph.internals import AnyGraph
-from countermand.agents.langgraph.transaction.run_recorder import RecordedModelCall, RecordedRun, for_recording
+from countermand.agents.langgraph.transaction.run_recorder import RecordedModelCall, RecordedRun
 from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.application.client import Countermand
 from countermand.saga.model.errors import SagaRolledBack, ToolRefused
@@ -33,7 +35,7 @@ from countermand.testing.fresh_process import FreshProcess
 from countermand.testing.generated_values import GeneratedValueMap, ids_in
 from countermand.testing.harness import application_of, isolated_client
 from countermand.testing.observed_run import ObservedRun
-from countermand.testing.provider_state import changes_between, result_of, state_reader, without_shared_parts
+from countermand.testing.provider_state import recorded_changes, result_of, state_reader
 from countermand.testing.recorded_responses import ArgumentOverride, RecordedResponseCache
 from countermand.testing.replay.bundle import BundledMessage, ReplayBundle
 from countermand.testing.replay.bundling import bundle_messages, parts_of_graph
@@ -46,6 +48,7 @@ from countermand.testing.replay.findings import (
     findings_of_state,
     tools_without_change,
 )
+from countermand.testing.replay.observations import Observations
 from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
 from countermand.testing.replay.player import RealTools, ToolResultPlayer, undeclared_tools_in
 from countermand.testing.replay.providers import RecordedProviders
@@ -82,6 +85,7 @@ class ReplayRun:
         undeclared: The tools that have run outside the saga, and are not listed as reads.
         store_writers: The declared tools that have written to the empty store of a replay.
         stopped_before: The next nodes, if the conversation has ended at a breakpoint.
+        is_repeatable: Whether the conversation itself has gone as it should, whatever its tools have left.
     """
 
     observed: ObservedRun
@@ -92,6 +96,7 @@ class ReplayRun:
     undeclared: set[str] = field(default_factory=set[str])
     store_writers: set[str] = field(default_factory=set[str])
     stopped_before: tuple[str, ...] = ()
+    is_repeatable: bool = True
 
     @property
     def injector(self) -> FaultInjector:
@@ -114,6 +119,8 @@ class ReplayDriver:
         graph: The wrapped graph; None if the inputs of the bundle are functions that use ``sagas``.
         is_scripted: Whether the bundle was made of a user's messages in this process, and not read from a file.
         fresh_process: Runs the undos after a kill.
+        observations: What its runs have shown of the real tools.
+        watcher: A callback for the graph's runs.
     """
 
     sagas: Countermand
@@ -123,6 +130,8 @@ class ReplayDriver:
     responses: RecordedResponseCache
     is_scripted: bool
     fresh_process: FreshProcess | None = None
+    observations: Observations = field(default_factory=Observations)
+    watcher: BaseCallbackHandler | None = None
 
     @cached_property
     def real_tools(self) -> RealTools:
@@ -147,7 +156,9 @@ class ReplayDriver:
             elif run.injector.target is None:
                 findings += [_with_advice(finding, self._how_to_repeat) for finding in self.differences(run)]
                 findings += self._changed_numbers(run)
-            findings += await self._judge_providers(run)
+            run.is_repeatable = not findings
+            # The first difference in a conversation causes the others.
+            findings[1:] = await self._judge_providers(run)
 
         name = "no fault"
         if point != NO_FAULT:
@@ -158,13 +169,7 @@ class ReplayDriver:
                     "declaration rules the fault out. Reset your providers before each run, or choose another fault"
                 )
             name = f"{run.injector.fault_name} at {target.description if target else point.tool}"
-        report = RunReport(
-            name=name,
-            fault=point.fault,
-            finding=next(iter(findings), None),
-            notes=tuple(self._untested(run)),
-        )
-        return report, run
+        return RunReport(name=name, fault=point.fault, notes=tuple(self._untested(run))).with_findings(findings), run
 
     @asynccontextmanager
     async def running(
@@ -195,6 +200,9 @@ class ReplayDriver:
                     await injector.clean_up(run.real_writes)
                     raise
                 await injector.clean_up(run.real_writes)
+        if real is self.real_tools:
+            is_repeat = point.fault is not InjectedFault.INVALID_ARGUMENT
+            self.observations.add_run(injector.writes, player.attempts, is_repeat=is_repeat)
 
     async def converse(
         self, run: ReplayRun, override: ArgumentOverride | None = None, *, asks_model: bool = False
@@ -207,7 +215,8 @@ class ReplayDriver:
         self.responses.restart(player.replacements, override)
         kind = PlainConversation if run.is_plain else UnattendedConversation
         is_live = asks_model or self.is_scripted
-        conversation = self.graph and kind(self.graph, self.bundle, player, self.options.context, is_live=is_live)
+        graph = self.graph.with_config(callbacks=[self.watcher]) if self.graph and self.watcher else self.graph
+        conversation = graph and kind(graph, self.bundle, player, self.options.context, is_live=is_live)
 
         run.sent.clear()
         for index, message in enumerate(self.bundle.messages):
@@ -241,10 +250,7 @@ class ReplayDriver:
         are_real = all(run.player.real.includes(write.tool.name) for write in run.injector.writes)
         if self.options.state is None or not are_real:
             return None
-        now = await run.injector.state()
-        old = without_shared_parts(run.observed.before.value, now.value)
-        new = without_shared_parts(now.value, run.observed.before.value)
-        return tuple(changes_between(for_recording(old), for_recording(new)))
+        return recorded_changes(run.observed.before, await run.injector.state())
 
     def _bundle_of(self, run: ReplayRun) -> ReplayBundle:
         """The bundle with what a run has done, and still with the user's part of each message."""
@@ -351,9 +357,9 @@ class ReplayDriver:
             if not (has_pivot and observed.reports[last].state in LASTING):
                 await observed.revoke([last])
                 findings += findings_of_residuals(observed)
-                findings += findings_of_state(
-                    observed, injector.state_before[last], await injector.state(), saga_id=last
-                )
+                reported = {path for write, _ in observed.needing_operator() for path in write.changed}
+                before = injector.state_before[last]
+                findings += findings_of_state(observed, before, await injector.state(), reported, saga_id=last)
         findings += findings_of_residuals(observed)
 
         if observed.needing_operator():

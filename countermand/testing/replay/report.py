@@ -2,9 +2,9 @@
 
 import json
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from difflib import unified_diff
-from typing import override
+from typing import Self, override
 
 from pydantic import Field, InstanceOf, JsonValue
 
@@ -20,6 +20,8 @@ class Finding(FrozenModel):
         problem: What is wrong, and with which call.
         diff: The expected values, after ``-``, and the actual ones, after ``+``.
         advice: What to repair or to declare.
+        tool: The tool whose declaration is at fault; empty if it is the conversation.
+        blames_undo: Whether that tool's undo has not worked.
         error: What the graph has raised, for its traceback.
     """
 
@@ -27,6 +29,8 @@ class Finding(FrozenModel):
     problem: str
     diff: tuple[str, ...] = ()
     advice: str = ""
+    tool: str = ""
+    blames_undo: bool = Field(default=False, exclude=True, repr=False)
     error: InstanceOf[Exception] | None = Field(default=None, exclude=True, repr=False)
 
     @override
@@ -42,6 +46,7 @@ class RunReport(FrozenModel):
         name: Such as ``lost response at 2 book(item='hotel')``.
         fault: What was injected.
         finding: Its first problem; None if it has passed.
+        further: Its other problems.
         notes: What it could not test, and differences that fail no test.
         is_skipped: Whether it could test nothing, for the reason in its notes.
     """
@@ -49,8 +54,22 @@ class RunReport(FrozenModel):
     name: str
     fault: InjectedFault = InjectedFault.NONE
     finding: Finding | None = None
+    further: tuple[Finding, ...] = ()
     notes: tuple[str, ...] = ()
     is_skipped: bool = False
+
+    @property
+    def findings(self) -> tuple[Finding, ...]:
+        """All its problems."""
+        return (self.finding, *self.further) if self.finding else ()
+
+    def with_findings(self, findings: Iterable[Finding]) -> Self:
+        """Return a copy with these problems, each once."""
+        by_problem: dict[str, Finding] = {}
+        for each in findings:
+            by_problem.setdefault(each.problem, each)
+        first, *further = by_problem.values() or [None]
+        return self.model_copy(update={"finding": first, "further": tuple(further)})
 
     @property
     def verdict(self) -> str:
@@ -61,10 +80,21 @@ class RunReport(FrozenModel):
 
     @override
     def __str__(self) -> str:
-        details = [str(self.finding), *self.notes] if self.finding else self.notes
-        return "\n".join(
-            [f"{self.verdict.upper()} {self.name}", *(textwrap.indent(detail, "    ") for detail in details)]
-        )
+        return self.text(said={})
+
+    def text(self, said: dict[str, str]) -> str:
+        """Describe the run. ``said`` has the advice and the notes of earlier runs, which are not repeated."""
+        details: list[str] = []
+        for finding in self.findings:
+            advice = [said.get(line, line) for line in finding.advice.splitlines()]
+            for line in finding.advice.splitlines() if finding.tool else ():
+                # An indented line is code, which the line before it introduces.
+                if not line.startswith(" "):
+                    said.setdefault(line, "Likewise:" if line.endswith(":") else f"Repair it like {finding.tool}.")
+            details.append(str(finding.model_copy(update={"advice": "\n".join(advice)})))
+        details += [note for note in self.notes if note not in said]
+        said.update(dict.fromkeys(self.notes, ""))
+        return "\n".join([f"{self.verdict.upper()} {self.name}", *(textwrap.indent(each, "    ") for each in details)])
 
 
 class CheckReport(FrozenModel):
@@ -89,7 +119,8 @@ class CheckReport(FrozenModel):
 
     @override
     def __str__(self) -> str:
-        return "\n".join([*map(str, self.runs), self.summary])
+        said: dict[str, str] = {}
+        return "\n".join([*(run.text(said) for run in self.runs), self.summary])
 
 
 def diff_of(expected: Sequence[str], actual: Sequence[str]) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
-"""Reviews a graph's declarations without running it, for ``countermand check``.
+"""Reviews a graph's declarations, for ``countermand check``.
 
-``inventory`` finds the tools, ``user_code`` and ``outcomes`` read their source, ``gaps`` decides which ``questions``
-are open, and ``lines`` writes the code that answers them. What is read from names and source is only ever suggested:
-nothing here is used when a graph runs.
+A review knows three things: the declarations, what each tool says of itself, and what a run has shown. It reads no
+code, and guesses nothing from names. ``inventory`` finds the tools, ``gaps`` decides which ``questions`` are open, and
+``lines`` writes the code that answers them.
 """

@@ -169,27 +169,6 @@ def undo_reads_a_context_variable(agency: Agency, *, repaired: bool) -> list[Bas
     return [booking(agency, undo=cancel)]
 
 
-NUMBERS: dict[str, dict[str, int | None]] = {"by key": {}}
-
-
-def remembered_number(key: str) -> int | None:
-    return NUMBERS["by key"].get(key)
-
-
-def undo_reads_a_modules_variable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    @tool
-    def book(item: str, idempotency_key: str) -> int | None:
-        """Book an item."""
-        NUMBERS["by key"][idempotency_key] = agency.book(item, idempotency_key)
-        return NUMBERS["by key"][idempotency_key]
-
-    def cancel(call: Call) -> None:
-        if repaired or remembered_number(call.key):
-            agency.cancel(call)
-
-    return [compensable(undo=cancel, undo_by="fenced_key", **RAISES)(book)]
-
-
 def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     @irreversible(approval="never", outbox=repaired, refusals=(ToolRefused,))
     @tool
@@ -211,6 +190,5 @@ PLANTED: dict[Callable[..., list[BaseTool]], tuple[InjectedFault, str]] = {
     undo_needs_the_result: (InjectedFault.LOST_RESPONSE, "Take an idempotency_key"),
     provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "A call can land after its undo"),
     undo_reads_a_context_variable: (InjectedFault.KILL, "undo_context="),
-    undo_reads_a_modules_variable: (InjectedFault.KILL, "what only the calling process has"),
     mail_is_sent_first: (InjectedFault.REFUSAL, "after mail: call it last, or declare outbox=True"),
 }

@@ -28,7 +28,6 @@ from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
 from countermand.testing.replay.report import CheckReport
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.integration.testing.planted_faults import (
-    NUMBERS,
     PLANTED,
     REGION,
     SOON,
@@ -37,7 +36,6 @@ from tests.integration.testing.planted_faults import (
     booking,
     mail_is_sent_first,
     undo_needs_the_result,
-    undo_reads_a_modules_variable,
     undo_restores_the_old_stock,
 )
 from tests.support.declarations import RAISES
@@ -135,30 +133,25 @@ def test_a_late_request_that_its_fence_rejects_is_not_resent() -> None:
     assert (report.passed, rejected) == (True, ["flight"])
 
 
-@pytest.mark.parametrize("has_state", [True, False])
-def test_a_kill_spares_the_variables_of_a_provider(*, has_state: bool) -> None:
-    rows: list[str] = []
-    items: dict[str, str] = {}
-
-    @compensable(undo=lambda call: rows.remove(items.pop(call.key)), probe=lambda call: call.key in items)
-    def book(item: str, idempotency_key: str) -> None:
-        """Book an item."""
-        rows.append(item)
-        items[idempotency_key] = item
-
-    report = report_of(Agency(), [book], state=rows.copy if has_state else None, faults=[InjectedFault.KILL])
-
-    assert (report.passed, rows, items) == (True, [], {}), str(report)
-
-
-def test_a_kill_leaves_the_variables_as_it_has_found_them() -> None:
+def test_each_failure_is_reported_once() -> None:
     agency = Agency()
-    known = len(NUMBERS["by key"])
+    tools = [*undo_needs_the_result(agency, repaired=False), booking(agency, name="insure", undo=lambda _: None)]
 
-    report = report_of(agency, undo_reads_a_modules_variable(agency, repaired=False), faults=[InjectedFault.KILL])
+    report = report_of(agency, tools, faults=[InjectedFault.ROLLBACK, InjectedFault.LOST_RESPONSE])
 
-    assert "FAILED lost context at book(item='flight')" in str(report)
-    assert len(NUMBERS["by key"]) == known + 2
+    findings = [(run.fault, finding.tool) for run in report.runs for finding in run.findings]
+    assert findings == [(InjectedFault.NONE, "insure"), (InjectedFault.LOST_RESPONSE, "book")], str(report)
+    assert report.runs[-1].name == "2 more runs"
+
+
+def test_two_undos_that_do_nothing_are_both_named_and_share_their_advice() -> None:
+    agency = Agency()
+    tools = [booking(agency, name=name, undo=lambda _: None) for name in ("book", "insure")]
+
+    report = report_of(agency, tools, faults=[])
+
+    assert [finding.tool for finding in report.runs[1].findings] == ["insure", "book"]
+    assert str(report).count("Repair its undo=") == 1
 
 
 @pytest.mark.parametrize(("probe_by", "passed"), [("values", False), ("key", True)])

@@ -68,6 +68,21 @@ def test_an_update_in_doubt_is_told_to_correct_its_values() -> None:
     assert "Let sets= return" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
 
 
+def test_a_field_that_sets_lacks_is_blamed_on_sets() -> None:
+    tracker = Tracker()
+
+    @restorable(
+        read=lambda call: only(tracker.get(call.args["number"]), "title", "comments"),
+        write=lambda call: tracker.update(call.args["number"], call.value),
+        sets=lambda call: {"title": call.args["title"]},
+        locks="issue:{args.number}",
+    )
+    def rename(number: int, title: str) -> None:
+        tracker.update(number, {"title": title, "comments": 1})
+
+    assert "fields in sets=" in check_tracker(tracker, rename, {"number": 1, "title": "ours"}, InjectedFault.NONE)
+
+
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("asks", [False, True])
 def test_an_undo_that_deletes_a_persons_comment_is_found(*, asks: bool) -> None:

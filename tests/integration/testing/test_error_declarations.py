@@ -52,22 +52,45 @@ def report_of(style: str, faults: list[InjectedFault], tables: list[str] | None 
         return failed.report
 
 
-REFUSALS: dict[str, object] = {
-    "text": lambda call: "no good" in call.result,
-    "catch-all": lambda call: "Invalid isoformat" in call.result,
-    "dict": lambda call: call.result.get("message") == "Use HH:MM.",
-    "exception": ValueError,
-}
+def report_of_catch_all(**declared: Any) -> CheckReport:
+    """The same answer comes before the write for an invalid bike, and after it for invalid days."""
+    rentals: list[str] = []
+
+    @compensable(undo=lambda call: rentals.remove(call.result), success=lambda call: call.result == "red", **declared)
+    def rent(bike: str, days: int) -> str:
+        if bike != "red":
+            return "Rental not stored."
+        rentals.append(bike)
+        return bike if days > 0 else "Rental not stored."
+
+    model = ScriptedModel.calling("rent", {"bike": "red", "days": 2})
+    agent = Countermand(rent, name="kiosk").wrap(create_agent(model, [rent]))
+    with pytest.raises(CheckFailed) as failed:
+        check(agent, "A bike", state=lambda: rentals, stage=rentals.clear, faults=[InjectedFault.INVALID_ARGUMENT])
+    return failed.value.report
+
+
+def test_an_answer_that_a_later_run_shows_with_a_change_is_not_proposed_as_a_refusal() -> None:
+    said = str(report_of_catch_all())
+
+    assert "so it is no refusal" in said
+    assert "lambda" not in said
+
+
+def test_a_declared_refusal_that_follows_the_write_is_a_gap() -> None:
+    said = str(report_of_catch_all(refusals=[lambda call: "not stored" in call.result]))
+
+    assert "days=-1) has changed the providers' state, and counts as refused" in said
 
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("style", STYLES)
-def test_a_finding_names_the_declaration_that_repairs_it(style: str) -> None:
-    first = report_of(style, [InjectedFault.INVALID_ARGUMENT])
-    second = report_of(style, [InjectedFault.INVALID_ARGUMENT], refusals=[REFUSALS[style]])
+def test_the_proposed_refusal_repairs_the_declaration(style: str) -> None:
+    finding = report_of(style, [InjectedFault.INVALID_ARGUMENT]).runs[-1].findings[0]
 
-    assert "refusals=" in str(first.runs[-1].finding)
-    assert second.passed, str(second)
+    refusals = eval(f"[{finding.advice.splitlines()[-1]}]")  # noqa: S307 - as its user would paste it
+
+    assert report_of(style, [InjectedFault.INVALID_ARGUMENT], refusals=refusals).passed
 
 
 def test_a_tools_own_question_is_no_error_to_declare() -> None:

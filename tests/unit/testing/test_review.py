@@ -1,9 +1,10 @@
-"""``countermand check`` without a message finds each gap in the declarations, and its line closes that gap."""
+"""The review asks all its questions at once, and proposes only what a declaration, a tool or a run has shown."""
 
 import ast
 import importlib
 import inspect
 import json
+import re
 import sys
 import textwrap
 import uuid
@@ -15,32 +16,20 @@ import pytest
 
 from countermand.application.loading import load_application
 from countermand.cli import main
+from countermand.testing.provider_state import ProviderState, overwritten_fields
+from countermand.testing.replay.observations import Observations, ObservedCall
 from countermand.testing.review.gaps import review
 from countermand.testing.review.report import OpenQuestion, Review
 
 HEAD = """
-from contextvars import ContextVar
-
 from langchain.agents import create_agent
-from langchain.messages import ToolMessage
 from langchain.tools import tool
 from langchain_core.runnables import RunnableConfig
-from langgraph.config import get_config
-from langgraph.func import entrypoint, task
-from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.types import Command, interrupt
+from langchain_core.tools import StructuredTool
+from langgraph.func import entrypoint
 
 from countermand import Countermand, Matches, Principal, compensable, irreversible, restorable
 from countermand.testing import ScriptedModel
-
-REGION = ContextVar("region", default="us")
-remembered = {}
-
-class SoldOut(Exception): ...
-
-def save(at):
-    if at == "never":
-        raise SoldOut(at)
 
 def cancel(call): ...
 """
@@ -57,7 +46,7 @@ sagas = Countermand({application} name="diner")
 agent = sagas.wrap(create_agent(ScriptedModel.calling("book_supper"), [book_supper]), {wrap})
 """
 
-Reviewer = Callable[[str], Review]
+Reviewer = Callable[..., Review]
 
 
 @pytest.fixture
@@ -65,13 +54,13 @@ def reviewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Review
     monkeypatch.syspath_prepend(tmp_path)
     names: list[str] = []
 
-    def of(source: str) -> Review:
+    def of(source: str, observed: Observations | None = None) -> Review:
         names.append(name := f"app_{uuid.uuid4().hex}")
         (tmp_path / f"{name}.py").write_text(HEAD + textwrap.dedent(source))
         importlib.invalidate_caches()
         module = importlib.import_module(name)
         if not inspect.isfunction(module.agent):
-            return review(module.agent, module.sagas)
+            return review(module.agent, module.sagas, observed)
         with ExitStack() as resources:
             sagas, graph, _ = load_application(f"{name}:agent", resources)
             assert graph is not None
@@ -95,202 +84,157 @@ def asked(report: Review, name: str) -> list[OpenQuestion]:
     return [each for each in report.questions if each.name == name]
 
 
-GUARDED = """
-if at == "noon":
-    return "We open at six."
-return f"Booked for {at}."
-"""
-IN_COMMANDS = """
-if at == "noon":
-    return Command(update={"messages": [ToolMessage("Sorry, we are closed.", tool_call_id="1")]})
-return Command(update={"messages": [ToolMessage(content=f"Booked for {at}.", tool_call_id="1")]})
-"""
-IN_DICTS = 'return {"status": "booked"} if at else {"status": "full", "why": "no table is free"}'
-BY_SETTING = "def cancel(call):\n    get_config()['configurable']['shop']\n"
+def filled(question: OpenQuestion) -> str:
+    return re.sub(r"<[^>]+>", '"at"', "\n".join(question.lines)) + "\n"
+
 
 GAPS = {
-    "text": ("failure_counts_as_success", "declaration", {"body": GUARDED}),
-    "command": ("failure_counts_as_success", "declaration", {"body": IN_COMMANDS}),
-    "dict": ("failure_counts_as_success", "declaration", {"body": IN_DICTS}),
-    "correction": ("alternatives", "declaration", {}),
-    "timeout": ("lost_response", "declaration", {}),
-    "own database": ("lands_within", "declaration", {}),
-    "double submit": ("once_per", "declaration", {}),
-    "shipped": ("undoable", "declaration", {}),
-    "asking tool": ("interrupts_first", "declaration", {"body": "interrupt('Sure?')"}),
-    "variable": ("undo_context", "application", {"declaration": "undo=lambda call: REGION.get(),"}),
-    "no user": ("no_principal", "wrap", {"declaration": "undo=lambda call: call.principal.user,"}),
-    "two requests": ("rollback", "wrap", {}),
-    "notice": ("on_rollback", "wrap", {}),
+    "unjudged_result": ("declaration", {}),
+    "undo_answer": ("declaration", {}),
+    "alternatives": ("declaration", {}),
+    "lost_response": ("declaration", {}),
+    "lands_within": ("declaration", {}),
+    "once_per": ("declaration", {}),
+    "undoable": ("declaration", {}),
+    "no_principal": ("wrap", {"declaration": 'locks="{principal.user}",'}),
+    "rollback": ("wrap", {}),
+    "on_rollback": ("wrap", {}),
 }
 
 
-@pytest.mark.parametrize(("name", "target", "parts"), GAPS.values(), ids=GAPS)
-def test_the_printed_lines_close_their_gap(reviewed: Reviewer, name: str, target: str, parts: dict[str, str]) -> None:
+@pytest.mark.parametrize("name", GAPS)
+def test_the_printed_lines_close_their_gap(reviewed: Reviewer, name: str) -> None:
+    target, parts = GAPS[name]
     (question,) = asked(reviewed(program(**parts)), name)
 
-    pasted = parts | {target: "\n".join(question.lines) + "\n"}
-
-    assert not asked(reviewed(program(**pasted)), name)
+    assert not asked(reviewed(program(**parts | {target: filled(question)})), name)
 
 
-def test_a_finished_declaration_passes_and_says_what_it_promises(reviewed: Reviewer) -> None:
-    declaration = 'refusals=[SoldOut], alternatives=[], probe=lambda call: None, once_per="{args.at}",'
-
-    report = reviewed(program('save(at)\nreturn "Booked."', declaration))
+def test_a_declaration_needs_no_line_that_repeats_a_default(reviewed: Reviewer) -> None:
+    report = reviewed(program(declaration='refusals=[KeyError], probe=lambda call: None, once_per="{args.at}",'))
 
     assert report.passed
-    assert [*report.tools[0].model_dump().values()][2:] == [
-        "recognized",
-        "looked up",
-        "undone",
-        "once",
-        "undone blindly",
-    ]
-
-
-PASSES_ON = "save(at)\nreturn remembered['other tool'].invoke(at)"
-
-
-def test_a_text_that_the_source_does_not_show_needs_success_even_if_errors_are_listed(reviewed: Reviewer) -> None:
-    source = program(PASSES_ON, "refusals=[SoldOut],")
-    undeclared = "@tool\n" + source[source.index("def book_supper") :]
-
-    (first,) = asked(reviewed(undeclared), "undeclared")
-    (second,) = asked(reviewed(source), "unseen_result")
-
-    success = "success=lambda call: book_supper_succeeded(call.result),"
-    assert f"    {success}" in first.lines
-    assert second.lines == (success,)
-
-
-@pytest.mark.parametrize(
-    ("body", "declaration", "promise"),
-    [
-        (PASSES_ON, "refusals=[SoldOut],", "not seen"),
-        (PASSES_ON, "refusals=[SoldOut], success=lambda call: 'Booked' in call.result,", "not seen"),
-        ('remembered["client"].book(at)\nreturn "Booked."', "", "not seen"),
-        ('return "Booked." if at else "No."', "success=lambda call: 'Booked' in call.result,", "in doubt"),
-    ],
-)
-def test_only_a_refusal_that_the_review_has_tried_is_called_recognized(
-    reviewed: Reviewer, body: str, declaration: str, promise: str
-) -> None:
-    assert reviewed(program(body, declaration)).tools[0].refusal == promise
-
-
-def test_an_error_of_a_function_that_the_tool_calls_is_offered_as_a_refusal(reviewed: Reviewer) -> None:
-    (question,) = asked(reviewed(program("save(at)")), "refusals")
-
-    assert question.lines == ("SoldOut,",)
-
-
-def test_a_refusal_that_matches_a_catch_all_fails(reviewed: Reviewer) -> None:
-    body = "try:\n    save(at)\nexcept Exception as error:\n    return f'Oops: {error}'\nreturn 'Booked.'"
-
-    report = reviewed(program(body, "refusals=[lambda call: 'Oops' in call.result], alternatives=[],"))
-
-    assert [each.name for each in report.questions if each.is_required] == ["catch_all_counts_as_refusal"]
-
-
-def test_an_undo_that_reads_the_config_needs_that_entry(reviewed: Reviewer) -> None:
-    (question,) = asked(reviewed(BY_SETTING + program()), "undo_context")
-
-    assert question.lines == ('undo_context=["shop"],',)
-
-
-def test_an_undo_that_sets_a_context_variable_itself_needs_no_entry(reviewed: Reviewer) -> None:
-    undo = "def cancel(call):\n    REGION.set(call.args['at'])\n"
-
-    assert not asked(reviewed(undo + program()), "undo_context")
-
-
-def test_an_undo_that_reads_what_its_tool_remembers_is_at_risk(reviewed: Reviewer) -> None:
-    report = reviewed(program("remembered[at] = 1", "undo=lambda call: remembered.get(call.result),"))
-
-    assert asked(report, "memory")[0].evidence == "remembered"
-    assert report.tools[0].crash == "undo at risk"
+    promises = [*report.tools[0].model_dump().values()][2:]
+    assert promises == ["declared", "looked up", "undone", "once", "undone blindly"]
 
 
 PLAIN = """
 @tool
-def find_tables(day: str) -> list:
-    "Find."
-
-@tool
-def get_number() -> str:
-    "Count."
-    return print("UPDATE counters SET n = n + 1")
-
-# book_table
-@tool
-def book_table(name: str, at: str, config: RunnableConfig) -> str:
+def get_table(name: str, at: str, config: RunnableConfig) -> str:
     "Book."
-    if ":" not in at:
-        return 'Give the time as "HH:MM".'
-    try:
-        save(at)
-    except SoldOut:
-        return f"Sorry, {at} is taken."
-    except Exception as error:
-        return f"Sorry, {error}"
-    return f"Booked for {name}."
+    return "Sorry, that is taken."
 
-# update_booking
 @tool
-def update_booking(booking_id: int, at: str | None = None) -> dict:
+def update_booking(number: int, at: str) -> dict:
     "Update."
-    return {"ok": True}
 
-# send_receipt
 @tool
-def send_receipt(to: str):
-    "Send."
-
-TOOLS = {each.name: each for each in [find_tables, get_number, book_table, update_booking, send_receipt]}
-
-class Tools:
-    def __call__(self, state):
-        return TOOLS[state["name"]]
-
-def listen(state):
-    interrupt("Anything else?")
+def list_tables() -> list:
+    "List."
 
 sagas = Countermand(name="diner")
-agent = StateGraph(MessagesState).add_sequence([("tools", Tools()), listen]).add_edge(START, "tools").compile()
+agent = create_agent(ScriptedModel.calling("get_table"), [get_table, update_booking, list_tables])
 """
 
 
-def test_a_plain_graph_gets_its_questions_in_the_order_of_harm(reviewed: Reviewer) -> None:
+def test_a_plain_graph_gets_all_questions_at_once_each_once_and_no_guess(reviewed: Reviewer) -> None:
     report = reviewed(PLAIN)
 
-    assert [(each.name, each.tool or each.lines[-1]) for each in report.questions if each.is_required] == [
-        ("not_wrapped", 'agent = sagas.wrap(graph, on_rollback="return")'),
-        ("undeclared", "get_number"),
-        ("undeclared", "book_table"),
-        ("undeclared", "update_booking"),
-        ("undeclared", "send_receipt"),
-        ("reads", 'reads=["find_tables"],'),
-        ("on_interrupt", 'on_interrupt={"listen": "commit"},'),
+    names = [*dict.fromkeys(each.name for each in report.questions)]
+    assert names[:2] == ["not_wrapped", "undeclared"]
+    assert {"injected_user", "alternatives", "once_per", "on_rollback"} < {*names}
+    assert [each.tool for each in asked(report, "undeclared")] == ["get_table", "update_booking", "list_tables"]
+    assert (str(report).count("@compensable("), "Sorry" in str(report)) == (1, False)
+    assert len(str(report).split()) < 550
+
+
+def test_a_line_with_a_blank_is_a_syntax_error(reviewed: Reviewer) -> None:
+    questions = [*reviewed(PLAIN).questions, *reviewed(program()).questions]
+    blanks = {line.strip().lstrip("@") for each in questions for line in each.lines if "<" in line}
+
+    assert len(blanks) > 10
+    for line in blanks:
+        ast.parse(f"f({re.sub(r'<[^>]+>', 'x', line)})")
+        with pytest.raises(SyntaxError):
+            ast.parse(f"f({line})")
+
+
+def test_a_run_shows_reads_updates_and_tools_that_the_graph_hides(reviewed: Reviewer) -> None:
+    calls = [
+        ObservedCall(tool="list_tables", args={}, changes=()),
+        ObservedCall(tool="get_table", args={}, changes=()),
+        ObservedCall(tool="get_table", args={}, changes=("added",)),
+        ObservedCall(tool="update_booking", args={"at": "7"}, changes=("set",), overwritten={"time": "7", "fee": 5}),
+        ObservedCall(tool="hidden", args={}, changes=(), has_failed=True),
     ]
 
+    report = reviewed(PLAIN, Observations(calls))
 
-def test_pasted_decorators_judge_each_result_and_name_the_functions_to_write(reviewed: Reviewer) -> None:
-    source = PLAIN
-    for question in asked(reviewed(PLAIN), "undeclared"):
-        source = source.replace(f"# {question.tool}\n", "\n".join(question.lines) + "\n")
+    assert [(each.lines, each.source) for each in asked(report, "reads")] == [(('reads=["list_tables"],',), "run")]
+    assert [each.tool for each in asked(report, "undeclared")] == ["get_table", "update_booking", "hidden"]
+    (update,) = asked(report, "overwrites")
+    assert update.lines == ('sets=lambda call: {"time": call.args["at"], "fee": <its new value>},',)
 
-    report = reviewed(source)
 
-    kinds = {each.tool: (each.kind, each.refusal) for each in report.tools}
-    assert kinds["book_table"] == ("compensable", "recognized")
-    assert kinds["update_booking"] == ("restorable", "not seen")
-    assert kinds["send_receipt"] == ("irreversible", "not seen")
-    assert [each.evidence for each in asked(report, "undefined_name")] == [
-        "undo_book_table",
-        "read_booking_fields, write_booking_fields",
+@pytest.mark.parametrize(
+    ("after", "fields"),
+    [
+        ({"rows": [{"id": 1, "at": 8}, {"id": 2, "at": 7}], "seats": 9}, {"at": 8}),
+        ({"rows": [{"id": 1, "at": 8}, {"id": 2, "at": 8}], "seats": 9}, None),
+        ({"rows": [{"id": 1, "at": 8}, {"id": 2, "at": 7}], "seats": 8}, None),
+        ({"rows": [{"id": 2, "at": 7}], "seats": 9}, None),
+    ],
+)
+def test_only_a_change_of_one_objects_fields_is_an_update(after: object, fields: object) -> None:
+    before = ProviderState({"rows": [{"id": 1, "at": 7}, {"id": 2, "at": 7}], "seats": 9})
+
+    assert overwritten_fields(before, ProviderState(after)) == fields
+
+
+@pytest.mark.parametrize(
+    ("arguments", "observed", "lines"),
+    [
+        ("at: str, note: str | None = None, seats: int = 2", Observations(), ['once_per="{args.at}:{args.seats}",']),
+        ("at: str, dishes: list[str]", Observations(), []),
+        ("at: str, guest: str | None", Observations(), []),
+        ("at: str, cart: str", Observations(unsteady={"book_supper": {"cart"}}), []),
+        ("at: str, guest: str", Observations([ObservedCall(tool="book_supper", args={"guest": ""})]), []),
+    ],
+)
+def test_once_per_has_only_values_that_each_repeat_has(
+    reviewed: Reviewer, arguments: str, observed: Observations, lines: list[str]
+) -> None:
+    report = reviewed(program().replace("(at: str)", f"({arguments})"), observed)
+
+    assert [line for each in asked(report, "once_per") for line in each.lines] == lines
+
+
+REMOTE = """
+meta = {"type": "object", "properties": {"idempotency-key": {"type": "string"}}}
+tools = [
+    StructuredTool(name=name, description=name, args_schema={"properties": fields}, func=print, metadata=metadata)
+    for name, fields, metadata in [
+        ("a", {}, {"mcp": {"tool": {"annotations": {"read_only_hint": True}}}}),
+        ("b", {}, {"readOnlyHint": True}),
+        ("c", {'a"b': True}, {"idempotentHint": True}),
+        ("d", {"meta": meta}, None),
     ]
-    assert asked(report, "not_registered") == []
+]
+sagas = Countermand(name="diner")
+agent = sagas.wrap(create_agent(ScriptedModel.calling("a"), tools))
+"""
+
+
+def test_what_a_tool_says_of_itself_is_proposed_unless_a_run_contradicts_it(reviewed: Reviewer) -> None:
+    report = reviewed(REMOTE)
+    contradicted = reviewed(REMOTE, Observations([ObservedCall(tool="a", args={}, changes=("added",))]))
+
+    assert [(each.source, each.tool, *each.lines) for each in report.questions if each.source != "declaration"] == [
+        ("annotations", "", 'reads=["a", "b"],'),
+        ("schema", "d", 'idempotent="meta.idempotency-key",'),
+        ("annotations", "c", "idempotent=True,"),
+    ]
+    assert asked(contradicted, "reads")[0].lines == ('reads=["b"],',)
 
 
 FACTORY = """
@@ -320,57 +264,14 @@ def test_the_review_says_which_processes_would_lack_a_factorys_tool(
     assert [each.crash for each in report.tools] == [crash]
 
 
-def test_the_tools_of_tasks_and_subagents_are_found(reviewed: Reviewer) -> None:
-    report = reviewed("""
-        @tool
-        def book_supper(at: str) -> None:
-            "Book."
-
-        desk = create_agent(ScriptedModel.calling("book_supper"), [book_supper])
-
-        @tool
-        def ask_desk(request: str) -> None:
-            "Ask."
-            desk.invoke({})
-
-        @task
-        def delegate():
-            ask_desk.invoke({})
-
-        @entrypoint()
-        def agent(request):
-            delegate()
-
-        sagas = Countermand(name="diner")
-    """)
-
-    assert asked(report, "reads")[0].lines == ('reads=["ask_desk"],',)
-    assert [each.tool for each in asked(report, "undeclared")] == ["book_supper"]
-
-
-def test_a_tool_without_source_and_with_any_names_gets_valid_code(reviewed: Reviewer) -> None:
-    report = reviewed("""
-        from langchain_core.tools import StructuredTool
-
-        schema = {"type": "object", "properties": {'a"b': True}}
-        remote = StructuredTool(name="add-row", description="Add.", args_schema=schema, func=print)
-        sagas = Countermand(name="diner")
-        agent = create_agent(ScriptedModel.calling("add-row"), [remote])
-    """)
-
-    code = "\n".join(asked(report, "undeclared")[0].lines)
-    assert isinstance(ast.parse(code).body[0], ast.Assign)
-    assert "success=" in code
-
-
 def test_a_graph_in_which_no_tool_is_found_does_not_pass(reviewed: Reviewer) -> None:
-    report = reviewed('sagas = Countermand(name="diner")\nagent = sagas.wrap(entrypoint()(lambda request: save(1)))')
+    report = reviewed('sagas = Countermand(name="diner")\nagent = sagas.wrap(entrypoint()(lambda request: 1))')
 
     assert [each.name for each in report.questions] == ["no_tools"]
     assert not report.passed
 
 
-@pytest.mark.parametrize(("declaration", "code"), [("", 1), ("alternatives=[],", 0)])
+@pytest.mark.parametrize(("declaration", "code"), [('locks="{principal.user}",', 1), ("", 0)])
 def test_the_command_runs_no_tool_and_prints_json(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], declaration: str, code: int
 ) -> None:
@@ -398,44 +299,3 @@ def test_a_message_for_a_graph_that_takes_none_points_to_input(
     assert main.run(["check", f"{name}:agent", "-m", "A table", "--yes"]) == 2
 
     assert "own input with --input JSON" in capsys.readouterr().err
-
-
-def test_an_update_whose_id_is_in_a_dict_gets_a_lock_for_each_object(reviewed: Reviewer) -> None:
-    source = """
-# update_order
-@tool
-def update_order(details: dict) -> None:
-    "Update."
-
-sagas = Countermand(name="diner")
-agent = create_agent(ScriptedModel.calling("update_order"), [update_order])
-"""
-    (question,) = asked(reviewed(source), "undeclared")
-
-    report = reviewed(source.replace("# update_order", "\n".join(question.lines)))
-
-    assert "id_of_order" in asked(report, "undefined_name")[0].evidence
-
-
-def test_once_per_is_suggested_with_the_optional_arguments_too(reviewed: Reviewer) -> None:
-    source = program().replace("(at: str)", "(at: str, guest: int | None = None, dishes: list[str] | None = None)")
-
-    (question,) = asked(reviewed(source), "once_per")
-
-    assert [*question.lines] == ['once_per="{args.at}:{args.guest}",']
-
-
-@pytest.mark.parametrize(("listed", "is_users"), [("vendor.py", False), ("__editable__.vendor.pth", True)])
-def test_a_package_is_a_library_in_whichever_folder_it_is_installed(
-    reviewed: Reviewer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listed: str, *, is_users: bool
-) -> None:
-    target = tmp_path / "lib"
-    (target / "vendor-1.0.dist-info").mkdir(parents=True)
-    (target / "vendor-1.0.dist-info/RECORD").write_text(f"{listed},,\n")
-    (target / "vendor.py").write_text("def cancel(call):\n    return not_defined\n")
-    monkeypatch.syspath_prepend(target)
-
-    report = reviewed("import vendor\n" + program(declaration="probe=vendor.cancel,"))
-    del sys.modules["vendor"]
-
-    assert bool(asked(report, "undefined_name")) == is_users
