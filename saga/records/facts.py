@@ -74,7 +74,15 @@ class Failure(FrozenModel):
 
 
 class CauseCount(FrozenModel):
-    """The number of sagas with one ``Failure.id``. ``message`` is that of one of them."""
+    """The number of sagas that have failures with one cause.
+
+    Attributes:
+        id: That of the ``Failure``.
+        of: Whether calls have failed, or undos.
+        tool: Empty if the sagas have failed for another reason, such as their model.
+        message: That of one of the failures.
+        sagas: How many have one.
+    """
 
     id: str
     of: FailedPart

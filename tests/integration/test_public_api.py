@@ -22,6 +22,7 @@ UNEXPORTED = """
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions
     RestorableOptions ServedGraph ToolError ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope
+    CauseCount Failure RevocationLine
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 
