@@ -401,7 +401,11 @@ class SagaExecutor:
         return await hand_over(self._saga) if is_unfinished else None
 
     async def _taken_over(self, point: str) -> SagaReport | None:
-        """A reset may go back to any point of a saga that has later segments by now."""
+        """Look for later segments that have this saga already.
+
+        A reset may go back to any point, also after the saga was handed over. This run must then leave the undos to
+        that segment.
+        """
         if not first_reached_after_reset(point):
             return None
         await stop_steps(self.steps)

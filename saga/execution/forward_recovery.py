@@ -547,7 +547,11 @@ class ForwardRecovery:
     # The end.
 
     async def _outwait_lag(self) -> None:
-        """Probe while the last attempt's effect may be hidden. After the rollback, no lock proves whose it is."""
+        """Probe for as long as the last attempt's effect may be hidden.
+
+        This can't be left to the watch. After the rollback, the user may repeat the call, and no lock then proves whose
+        effect a probe finds.
+        """
         until = self._last_fault_at + min(self._tool.visible_within, max(self._timeout, SHORT_WAIT))
         finding = self._finding_of(self._probed) if self._probed else None
         if finding in {ProbeFinding.EFFECT, ProbeFinding.CANNOT_TELL}:

@@ -3,7 +3,7 @@
 A call can end without saying whether it had its effect, and the runner must never guess. It takes a step through
 these stages, any of which may refuse the step::
 
-    wait      for parallel steps if the call is irreversible, then for its locks and its probe's baseline
+    wait      for its siblings if it is irreversible (``pivot_waits.py``), then for its locks and its probe's baseline
     check     that no cancel and no reset forbid the call, and that it is not too large
     call      until the step is done, refused or unknown; ``forward_recovery.py`` retries and probes
     poll      only if the provider says that the call is pending
@@ -26,6 +26,7 @@ from countermand.saga.execution.attribution import confirm_effect, take_baseline
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
 from countermand.saga.execution.live_saga import LiveSaga
 from countermand.saga.execution.open_sagas import publish_used_ids
+from countermand.saga.execution.pivot_waits import PARALLEL_FAILED, running_steps_succeed
 from countermand.saga.execution.resets import first_reached_after_reset, recall_call, reset_conflict
 from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
 from countermand.saga.execution.step import SagaStep
@@ -38,8 +39,6 @@ from countermand.saga.model.lock_names import MAX_LOCKS
 from countermand.saga.model.pending import ValidatedCompletion
 from countermand.saga.model.reports import CauseKind, RollbackCause
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
-
-PARALLEL_FAILED = "not run, because a parallel step was not done"
 
 
 class StepRunner:
@@ -66,29 +65,12 @@ class StepRunner:
 
     async def _wait_for_turn(self, step: SagaStep) -> bool:
         """Wait for a step's locks and, if it is irreversible, for parallel steps. Return whether it may continue."""
-        if step.irreversible and not await self._siblings_done(step):
+        if step.irreversible and not await running_steps_succeed(self._saga, step):
             step.refuse(PARALLEL_FAILED)
             return False
         if not step.call.locks and not step.tool.probes_by_values:
             return True
         return await self._lock(step)
-
-    async def _siblings_done(self, step: SagaStep) -> bool:
-        """Wait for the steps that run in parallel with an irreversible step, and return whether all succeeded.
-
-        If one of them failed after the irreversible call, the saga could no longer be rolled back.
-        """
-        siblings: dict[SagaStep, asyncio.Task[None]] = {}
-        for other in self._saga.steps:
-            # Of two irreversible steps, only the later waits for the earlier. No step waits for itself.
-            is_behind_step = other.irreversible and other.no >= step.no
-            if other.scheduling.task is not None and not other.scheduling.task.done() and not is_behind_step:
-                siblings[other] = other.scheduling.task
-
-        for task in siblings.values():
-            await task
-        all_done = all(sibling.outcome is CallOutcome.DONE for sibling in siblings)
-        return all_done and self._saga.failure is None and not step.scheduling.stopped_by_rollback
 
     async def _lock(self, step: SagaStep) -> bool:
         """Take a step's locks, and return whether it may run. With ``once_per``, it may get an earlier result."""

@@ -88,7 +88,11 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
 
 
 def _unsettled_purchase_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
-    """A purchase that keeps a reservation counted for now: it may still land, or its undo may still succeed."""
+    """The purchase for which the release of a reservation has to wait, if any.
+
+    A reservation counts a purchase against a daily limit. It must stay counted while that purchase may still land, or
+    its undo may still succeed.
+    """
     for purchase in filter(step.covers, steps):
         is_being_undone = purchase.record.compensation is not CompensationStatus.NONE and not purchase.leaves_no_effect
         is_left = purchase.in_doubt or purchase.record.is_conflict_accepted or purchase.stays_unclear

@@ -27,9 +27,9 @@ from temporalio import workflow
 from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_scheduling import call_price, call_read
 from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.execution.pivot_waits import PARALLEL_FAILED, OverlappingCall, follows_refusal
 from countermand.saga.execution.step import REUSED_PAYMENTS, SagaStep
 from countermand.saga.execution.step_actions import find_once_per_status
-from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.activity_inputs import InnerCallRules
 from countermand.saga.model.conflicts import shown_fields
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, UnownedResourceId
@@ -52,7 +52,6 @@ from countermand.saga.policy.calls import (
     parse_arguments,
     stored_arguments,
 )
-from countermand.saga.policy.concurrent_calls import OverlappingCall
 from countermand.saga.policy.daily_limits import DailyLimitReservations
 from countermand.saga.policy.limits import (
     SessionPolicyState,
@@ -267,33 +266,27 @@ class PolicyGuard:
 
         ``withdrawn`` returns whether the caller has stopped waiting, as when a graph has cancelled the call.
         """
-        open_call = OverlappingCall(earlier=[*self._open_calls])
-        for other in self._open_calls:
-            other.later.append(open_call)
-        self._open_calls.append(open_call)
-
         admitted = None
-        try:
-            # Preparing a call may take activities. Without the lock, a delivery could be admitted before its payment.
-            async with self._admitting:
-                admitted = await admit()
-            open_call.step = admitted.step
-            await self._clear(admitted, withdrawn)
-            if admitted.step.irreversible and not await open_call.others_succeed():
-                # ``_run`` makes no call for a refused step, and raises the refusal.
-                admitted.refuse(PARALLEL_FAILED)
-            await self._run(admitted, withdrawn)
-        except ApprovalRequired:
-            open_call.deferred = True
-            raise
-        else:
-            return admitted.step
-        finally:
-            open_call.ended = True
-            self._open_calls.remove(open_call)
-            if admitted and admitted.step.is_waiting:
-                # Otherwise later effects would wait forever for this step to start.
-                admitted.refuse("not run, because its caller stopped waiting")
+        with OverlappingCall.among(self._open_calls) as open_call:
+            try:
+                # Preparing may take activities. Without the lock, a delivery could be admitted before its payment.
+                async with self._admitting:
+                    admitted = await admit()
+                open_call.step = admitted.step
+                await self._clear(admitted, withdrawn)
+                if admitted.step.irreversible and not await open_call.others_succeed():
+                    # ``_run`` makes no call for a refused step, and raises the refusal.
+                    admitted.refuse(PARALLEL_FAILED)
+                await self._run(admitted, withdrawn)
+            except ApprovalRequired:
+                open_call.deferred = True
+                raise
+            else:
+                return admitted.step
+            finally:
+                if admitted and admitted.step.is_waiting:
+                    # Otherwise later effects would wait forever for this step to start.
+                    admitted.refuse("not run, because its caller stopped waiting")
 
     async def _run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> None:
         """Wait for a cleared step's predecessors, then make its call.
@@ -344,8 +337,7 @@ class PolicyGuard:
             return
 
         await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in not_started))
-        # An irreversible step would make the saga final, although a part of it has failed.
-        if step.irreversible and any(other.outcome is CallOutcome.REFUSED for other in not_started):
+        if follows_refusal(step, not_started):
             admitted.refuse(PARALLEL_FAILED)
 
     async def commit(self) -> None:

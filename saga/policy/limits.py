@@ -149,16 +149,20 @@ class SpendingTracker:
         wanted = (call.action, call.args, call.price, call.caller.agent)
         for step, counted in self._calls.items():
             is_equal = (step.once_per.action, step.args, counted.price, step.call.agent) == wanted
-            if is_equal and _counts(step) and not step.once_per.is_gone:
+            if is_equal and _counts_by_itself(step) and not step.once_per.is_gone:
                 return step
         return None
 
     def _counts(self, step: SagaStep) -> bool:
-        """Whether a step counts against limits. Until it has an outcome, its original counts in its place."""
+        """Whether a step counts against limits.
+
+        Of two equal ``once_per`` calls, only one can have an effect. So until the second has an outcome, the first
+        counts in its place.
+        """
         original = self._calls[step].original
-        if original is not None and step.outcome is None and _counts(original):
+        if original is not None and step.outcome is None and _counts_by_itself(original):
             return False
-        return _counts(step)
+        return _counts_by_itself(step)
 
     def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
@@ -321,7 +325,7 @@ def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
     )
 
 
-def _counts(step: SagaStep) -> bool:
+def _counts_by_itself(step: SagaStep) -> bool:
     """Whether a step counts against limits. A read does too, and so does a step that is in doubt or still watched."""
     may_land_after_undo = step.awaits_recheck and step.outcome is not CallOutcome.REFUSED
     # A duplicate step reuses an earlier call's result (``once_per``), and makes no call itself.

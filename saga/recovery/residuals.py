@@ -55,7 +55,10 @@ class Residuals:
         )
 
     def unless_awaiting(self, state: SagaState) -> SagaState:
-        """Correct the state of a rollback, whose rules know nothing of calls that may still return."""
+        """Correct the state of a rollback for the calls that may still be running.
+
+        An undo that has failed for lack of a result needs no operator yet, while the call may still return that result.
+        """
         only_awaits = any(map(self._awaits_call, self.unresolved)) and not self.needing_operator
         return SagaState.COMPENSATING if only_awaits else state
 

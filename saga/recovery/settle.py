@@ -166,14 +166,21 @@ class SettleSaga:
             await tell_session(self._session, self._saga_report())
 
     async def _resend_calls_in_doubt(self) -> None:
-        """A call with a key needs no operator: its provider answers a resend with the result that its undo needs."""
+        """Resend each keyed call that was cut off without a result.
+
+        Such a call needs no operator: its provider answers a resend with the result that its undo needs.
+        """
         for step, recorded in zip(self._steps, self._start.steps, strict=True):
             # Without its arguments, a call can't be resent.
             if step.in_doubt and recorded.started and recorded.left_out is None:
                 await ForwardRecovery(self._saga, step).take_over(recorded.started)
 
     async def _await_running_calls(self) -> None:
-        """Give the calls that were cut off their time. One that returns reopens its step (``late_results.py``)."""
+        """Sleep for the longest timeout of the calls that may still be running.
+
+        Terminating a workflow does not stop its activities. A call that returns meanwhile reopens its step, so that its
+        effect is undone too (``late_results.py``).
+        """
         if running := self._residuals.running:
             await workflow.sleep(max(step.tool.timeout for step in running), summary="calls may still be running")
             running.clear()
@@ -188,14 +195,22 @@ class SettleSaga:
             journal.record_revocation(person, self._start.reason, job=why.job.id, selection=why.job.selection)
 
     async def _check_saga_was_not_reset(self, why: RecoveryTrigger) -> None:
-        """The run that a reset has created since the saga was read may have committed it."""
+        """Check that the saga's own workflow was not reset since it was read for this segment.
+
+        The run that a reset has created may have committed the saga, so the steps that were handed over would be out of
+        date.
+        """
         segment = SegmentId.parse(workflow.info().workflow_id)
         if segment and why.run_id and await reset_since(segment.saga, why.run_id):
             message = f"{self._start.saga_id} was reset: nothing was undone"
             raise ApplicationError(message, type=SAGA_RESET, non_retryable=True)
 
     def _check_not_reset(self) -> None:
-        """A reset of this workflow would forget what it has done since. So the next segment continues in its place."""
+        """End this run if a reset of this workflow has created it.
+
+        A reset would forget the undos and decisions since its point. So the next segment, which reads them all,
+        continues in its place.
+        """
         if _was_reset():
             message = f"this workflow was reset, so it does nothing: see 'countermand saga show {self._start.saga_id}'"
             raise ApplicationError(message, type="SegmentReset", non_retryable=True)

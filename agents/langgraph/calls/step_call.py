@@ -45,7 +45,6 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
-from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -375,7 +374,9 @@ class StepCall:
         try:
             await self._await_siblings()
             if self._tool.effect is EffectKind.IRREVERSIBLE:
-                reply = await self._send_after_corrections(caller)
+                send = partial(self._send_when_admitted, caller)
+                at_most = self._transaction.saga_options.lock_timeout
+                reply = await self._transaction.pivots.send(self._record, send, caller, at_most)
                 if self._record.is_held_back:
                     await waits.for_choice()
                 return reply
@@ -403,26 +404,6 @@ class StepCall:
                 # As in ``CallWaits``, the task has to pause even if its code swallows this.
                 self._task.must_pause(pause.args[0])
                 raise
-
-    async def _send_after_corrections(self, caller: WaitingCaller) -> SagaReply:
-        """Send an irreversible call once parallel tasks have corrected their refusals. Raises ``PolicyRefused``."""
-        transaction = self._transaction
-        wait = partial(transaction.pivots.wait, self._record, caller, transaction.saga_options.lock_timeout)
-        is_new_pivot = not (self._record.done or self._tool.outbox)
-        if is_new_pivot and transaction.pivots.expects_correction(self._record) and not await wait():
-            raise PolicyRefused("pivot", "it can't be undone, and a parallel call is still refused")
-
-        # The saga refuses the call if one that overlaps with it fails. It can't know whether a correction will follow.
-        known_calls = 0
-        while True:
-            reply = await self._send_when_admitted(caller)
-            self._record.is_held_back = PARALLEL_FAILED in reply.error
-            if not (self._record.is_held_back and await wait()):
-                return reply
-            if known_calls == len(transaction.calls.records):
-                # No call was made since the last try, so another would end in the same way.
-                return reply
-            known_calls = len(transaction.calls.records)
 
     async def _send_when_admitted(self, caller: WaitingCaller) -> SagaReply:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""

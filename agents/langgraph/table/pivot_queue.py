@@ -6,11 +6,14 @@ would roll back a run whose other task is about to recover::
     task 1    book("Ritz") is refused              book("Plaza") is done
     task 2    send_email() waits ......................................... and is made
 
-If task 1 ends without that correction, the e-mail is refused.
+If task 1 ends without that correction, the e-mail is refused. These are rules 4 and 5 of
+``saga/execution/pivot_waits.py``, which has the whole wait.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from itertools import takewhile
 
 from countermand.agents.langgraph.table.call_table import CallTable
@@ -18,7 +21,10 @@ from countermand.agents.langgraph.table.refusals import unresolved_refusals
 from countermand.agents.langgraph.table.rows import CallRecord
 from countermand.agents.langgraph.task_positions import are_parallel, is_below
 from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.execution.pivot_waits import PARALLEL_FAILED
 from countermand.saga.model.backoff import Backoff
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.workflows.messages import SagaReply
 
 _POLL_BACKOFF = Backoff(0.005, 0.1)
 """Seconds between two looks at the table, which other threads change."""
@@ -31,13 +37,33 @@ class PivotQueue:
         self._calls = calls
         self._waiting: list[CallRecord] = []
 
-    def expects_correction(self, call: CallRecord) -> bool:
+    async def send(
+        self, call: CallRecord, send: Callable[[], Awaitable[SagaReply]], caller: WaitingCaller, at_most: timedelta
+    ) -> SagaReply:
+        """Send an irreversible call once parallel tasks have corrected their refusals. Raises ``PolicyRefused``."""
+        wait = partial(self._wait, call, caller, at_most)
+        is_new_pivot = not (call.done or call.traits.uses_outbox)
+        if is_new_pivot and self._expects_correction(call) and not await wait():
+            raise PolicyRefused("pivot", "it can't be undone, and a parallel call is still refused")
+
+        known_calls = 0
+        while True:
+            reply = await send()
+            call.is_held_back = PARALLEL_FAILED in reply.error
+            if not (call.is_held_back and await wait()):
+                return reply
+            if known_calls == len(self._calls.records):
+                # No call was made since the last try, so another would end in the same way.
+                return reply
+            known_calls = len(self._calls.records)
+
+    def _expects_correction(self, call: CallRecord) -> bool:
         """Whether a task that runs in parallel with a call has a refusal that would roll the saga back."""
         # A call without a refusal has only been interrupted.
         refused = [each for each in self._unresolved(call) if each.refusal and not each.may_be_refused]
         return any(self._may_be_corrected(each, call) for each in refused)
 
-    async def wait(self, call: CallRecord, caller: WaitingCaller, at_most: timedelta) -> bool:
+    async def _wait(self, call: CallRecord, caller: WaitingCaller, at_most: timedelta) -> bool:
         """Wait for the other calls and their corrections, and return whether all is well, so that a call may be made.
 
         ``at_most`` ends a deadlock that only the application can see, as when the other task waits for this one.
@@ -56,13 +82,19 @@ class PivotQueue:
             self._waiting.remove(call)
 
     def _is_undecided(self, call: CallRecord) -> bool:
-        """Whether another call is under way, or may be corrected. Those that came here earlier wait for this one."""
+        """Whether another call is under way, or a refused one may still be corrected.
+
+        The irreversible calls that came here earlier don't count: they wait for this one, which would be a deadlock.
+        """
         skipped = {each.identity for each in (call, *self._ahead_of(call))}
         running = {each.identity for each in self._calls.records if each.running and not each.superseded}
         return bool(running - skipped) or any(self._may_be_corrected(each, call) for each in self._unresolved(call))
 
     def _may_be_corrected(self, refused: CallRecord, call: CallRecord) -> bool:
-        """Whether the code of a refusal is still at work, and needs neither a call nor one that waits before it."""
+        """Whether a task around a refused call still runs, and so may make a call that replaces it.
+
+        That task must be parallel to ``call`` and to the calls that wait before it. Otherwise it waits for them itself.
+        """
         waiting = [call, *self._ahead_of(call)]
         around = [task for task in self._calls.running_tasks.copy() if is_below(refused.position, task)]
         return any(all(are_parallel(task, each.position) for each in waiting) for task in around)
@@ -71,6 +103,9 @@ class PivotQueue:
         return [*takewhile(lambda each: each is not call, self._waiting)]
 
     def _unresolved(self, call: CallRecord) -> list[CallRecord]:
-        """The refusals that neither a call nor a finished one replaces. One that is under way may be refused too."""
+        """The refusals that stand, if ``call`` is taken to succeed.
+
+        Other calls that are under way resolve none yet, since they may be refused too.
+        """
         with self._calls.lock:
             return unresolved_refusals([each for each in self._calls.records if each is call or not each.running])
