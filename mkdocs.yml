@@ -113,4 +113,10 @@ nav:
       - docs/reference/cli.md
       - docs/reference/settings.md
       - docs/compatibility.md
-  - Project: [CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]
+  - Project:
+      - CHANGELOG.md
+      - CONTRIBUTING.md
+      - docs/contributing/recipes.md
+      - docs/contributing/tests.md
+      - docs/contributing/releases.md
+      - SECURITY.md

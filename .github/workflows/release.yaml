@@ -1,5 +1,5 @@
 # Publishes a tag vX.Y.Z: the package on PyPI, and then the documentation on GitHub Pages.
-# "Release" in CONTRIBUTING.md lists what has to be set up first. PyPI trusts this file by its name.
+# docs/contributing/releases.md lists what has to be set up first. PyPI trusts this file by its name.
 name: Release
 
 on:

@@ -101,7 +101,7 @@ def _without_stack_traces() -> Generator[None]:
 
 def record(release: Path) -> None:
     if release.exists():
-        sys.exit(f"{release.name} is recorded already, and a release is never recorded again: see CONTRIBUTING.md")
+        sys.exit(f"{release.name} is recorded already, and a release is never recorded again")
 
     # A recording that fails halfway leaves nothing in ``releases/``.
     with TemporaryDirectory() as drafts:

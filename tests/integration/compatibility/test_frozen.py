@@ -17,7 +17,7 @@ FROZEN = {
 NEVER_CHANGE = (
     "These files stand for what users' servers hold, and nobody can record those again. Restore them with git, and "
     "change the code instead: guard workflow code with workflow.patched(), add a migration, or give a new field a "
-    "default. See 'Stay compatible' in CONTRIBUTING.md."
+    "default. See docs/contributing/releases.md."
 )
 
 
