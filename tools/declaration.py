@@ -66,6 +66,7 @@ _VALUES = (
     "money",
     "optional",
     "once_per",
+    "only_informs",
     "outbox",
     "paid_by",
     "provider",
@@ -190,6 +191,8 @@ def _check_combinations(tool: ToolSpec, options: Mapping[str, object]) -> None:
     for option, needed in _NEEDS.items():
         if options.get(option) and not options.get(needed):
             raise ToolDeclarationError(f"{name}: {option}= needs {needed}= too")
+    if tool.only_informs and (tool.money or callable(options.get("price"))):
+        raise ToolDeclarationError(f"{name}: a call with money does more than inform: remove only_informs")
     if tool.optional == "ask" and tool.effect is EffectKind.READ:
         raise ToolDeclarationError(f"{name}: the refusal of a read undoes nothing: remove optional='ask'")
     if tool.name in tool.formerly:

@@ -211,9 +211,12 @@ class IrreversibleOptions(ProbeOptions, total=False):
 
     Attributes:
         outbox: Whether the call is queued, and runs only if the saga commits.
+        only_informs: Whether the call only tells somebody about its order, as a confirmation e-mail does. Once that
+            order is undone, it reads as revoked although this call remains, and a corrected order may repeat the call.
     """
 
     outbox: bool
+    only_informs: bool
 
 
 class AllOptions(CompensableOptions, RestorableOptions, IrreversibleOptions, total=False):

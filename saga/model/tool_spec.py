@@ -146,6 +146,7 @@ class ToolSpec[ArgsT: BaseModel = Any, ResultT: BaseModel = Any]:
     once_per: str = ""
     template_defaults: JsonObject = field(default_factory=dict[str, JsonValue], compare=False)
     outbox: bool = False
+    only_informs: bool = False
     formerly: tuple[str, ...] = ()
     idempotent: bool = False
     resumes: bool = False

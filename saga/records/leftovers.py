@@ -3,21 +3,19 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from countermand.saga.ledger.steps import RecordedStep, amounts_by_step
+from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, SagaState
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, EffectKind
+from countermand.saga.model.types import CallOutcome
 
 
 def is_mere_trace(step: RecordedStep, tools: Toolset) -> bool:
-    """Whether a step can't be undone, but is declared free and has moved no money. It is void once its order is undone.
+    """Whether a step is done, and its tool declares ``only_informs``. It is void once its order is undone.
 
-    A tool that only lacks a price may be a transfer, which an edit must not repeat unasked.
+    Nothing else shows that. A free call may be a delivery, which an edit must not repeat unasked.
     """
     tool = tools.find(step.tool)
-    if tool is None or tool.effect is not EffectKind.IRREVERSIBLE or step.outcome is not CallOutcome.DONE:
-        return False
-    return tool.free and not amounts_by_step([step])
+    return tool is not None and tool.only_informs and step.outcome is CallOutcome.DONE
 
 
 class _EndedSaga(Protocol):

@@ -149,6 +149,14 @@ def is_listed(matches: Callable[[SagaListItem], bool]) -> Callable[[Trial], Awai
     return shows
 
 
+async def reads_as_revoked(trial: Trial) -> bool:
+    if trial.report is None:
+        return False
+    await trial.app.sagas.arevoke(trial.report.id, by="grace", reason="not wanted")
+    await until(partial(is_listed(lambda line: line.state is SagaState.PARTLY_COMPENSATED), trial))
+    return await is_listed(lambda line: line.ending == "revoked")(trial)
+
+
 # Scripts of several runs.
 
 
@@ -328,6 +336,7 @@ _KEYWORDS = [
         leaves("b"),
         no_subject=OWN_REFUSALS | {"block": "only a model reads a refusal"},
     ),
+    of_irreversible("irreversible.only_informs", True, "hold:b, tool:a", reads_as_revoked),
     of_irreversible("irreversible.outbox", True, "tool:a, hold:b", calls("b", "a")),
     of_effect(
         "formerly",

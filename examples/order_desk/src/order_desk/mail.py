@@ -69,6 +69,7 @@ async def _list_mails() -> list[ListedEffect]:
     approval="never",
     lands_within=timedelta(seconds=10),
     price="free",
+    only_informs=True,
     list_effects=_list_mails,
     summary="confirmation e-mail",
     ids={"quote_id": "quote"},

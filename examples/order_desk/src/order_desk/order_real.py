@@ -152,6 +152,7 @@ async def launch_environment(call: StepContext, quote_id: Identifier) -> Launche
     success=has_answered,
     approval="never",
     outbox=True,
+    only_informs=True,
     price="free",
     timeout=timedelta(seconds=15),
     max_attempts=1,

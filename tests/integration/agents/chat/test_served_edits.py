@@ -19,6 +19,7 @@ from countermand import (
     KeepOpenMiddleware,
     Money,
     Policy,
+    ToolDeclarationError,
     compensable,
     irreversible,
 )
@@ -105,13 +106,13 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
 
 
-@pytest.mark.parametrize("price", ["free", None, lambda _: Money(amount=500, currency="usd")])
-async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_is_declared_free(
-    sagas: Countermand, desk: Desk, price: Any
+@pytest.mark.parametrize("options", [{"only_informs": True}, {"price": "free"}, {}])
+async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_only_informs(
+    sagas: Countermand, desk: Desk, options: Any
 ) -> None:
     sent: list[str] = []
 
-    @irreversible(approval="never", price=price)
+    @irreversible(approval="never", **options)
     def deliver(what: str) -> None:
         """Deliver it."""
         sent.append(what)
@@ -126,7 +127,7 @@ async def test_what_an_undone_order_has_left_is_repeated_unasked_only_if_it_is_d
             for request in () if isinstance(report, str) else report.approvals:
                 await decide_approval(chat.client, request.id, granted=False, by="grace")
 
-    assert (sent, desk.booked) == ((["ticket", "ticket"], ["Paris"]) if price == "free" else (["ticket"], []))
+    assert (sent, desk.booked) == ((["ticket", "ticket"], ["Paris"]) if "only_informs" in options else (["ticket"], []))
 
 
 async def test_the_preview_of_an_edit_says_that_an_order_needs_a_second_person(own: Countermand, desk: Desk) -> None:
@@ -182,3 +183,11 @@ async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, de
     context = str(await settled_context(chat.client, chat.session))
     assert desk.booked == ["Paris"]
     assert ("book:flight" in context, "book:Rome" in context, "Undone: book" in context) == (True, False, True)
+
+
+def test_a_call_with_a_price_does_more_than_inform() -> None:
+    with pytest.raises(ToolDeclarationError, match="remove only_informs"):
+
+        @irreversible(only_informs=True, price=lambda _: Money(amount=500, currency="usd"))
+        def deliver(what: str) -> None:
+            """Deliver it."""

@@ -69,7 +69,7 @@ class Shop:
             self.charged.append(item)
             return Receipt(amount=Money(amount=4000, currency="usd"))
 
-        @irreversible(approval="never", price="free", summary="confirmation e-mail")
+        @irreversible(approval="never", only_informs=True, summary="confirmation e-mail")
         def confirm(item: str) -> None:
             self.mailed.append(item)
 
