@@ -19,7 +19,6 @@ from countermand import (
     KeepOpenMiddleware,
     Money,
     Policy,
-    ToolDeclarationError,
     compensable,
     irreversible,
 )
@@ -27,6 +26,7 @@ from countermand.agents import TurnResult
 from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
 from tests.support.contexts import settled_context
