@@ -84,8 +84,11 @@ shop-setup: $(RUN) $(SHOP)
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
 TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
 
+# Each process would otherwise import all integration tests, only to deselect them.
+SMOKE = $(shell grep -rl --include 'test_*.py' mark.smoke tests/integration)
+
 test: $(DEV) ## the unit tests, generated programs, and the smoke tests on real servers (2 to 3 minutes)
-	$(BIN)/python $(TEST) -m smoke tests/integration tests/unit
+	$(BIN)/python $(TEST) -m smoke $(sort $(SMOKE)) tests/unit
 
 unit: $(DEV) ## the tests that need no server (seconds)
 	@$(BIN)/python -m pytest -q -n 2 --dist loadfile tests/unit

@@ -352,7 +352,6 @@ ENDINGS = {
 }
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(("name", "outcome"), [(name, ending) for ending, cases in ENDINGS.items() for name in cases])
 def test_a_repaired_case_ends_as_it_should(simulated: Countermand, name: str, outcome: Outcome) -> None:
     case = ENDINGS[outcome][name]

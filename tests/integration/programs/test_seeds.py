@@ -16,8 +16,8 @@ from tests.integration.programs.shrink import shrink
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* was never awaited")
 
 PARTS = 6
-QUICK_PARTS = 2
-"""``make test`` runs these, and ``make programs`` runs all in parallel."""
+in_parts = pytest.mark.parametrize("part", [pytest.param(0, marks=pytest.mark.smoke), *range(1, PARTS)])
+"""``make test`` runs the first, and ``make programs`` runs all in parallel."""
 
 _MISNUMBERED = "resumed, retried and resumed again"
 """The one needless rollback that is frequent. ``agents/langgraph/tracking/child_tasks.py`` says why it remains."""
@@ -52,17 +52,15 @@ def seeds_of(part: int, count: int, config: pytest.Config) -> range:
     return range(first + part * count // PARTS, first + (part + 1) * count // PARTS)
 
 
-@pytest.mark.parametrize(
-    "part", [pytest.param(part, marks=[pytest.mark.smoke] * (part < QUICK_PARTS)) for part in range(PARTS)]
-)
+@in_parts
 def test_each_report_is_true(simulated: Countermand, part: int, full: bool, pytestconfig: pytest.Config) -> None:
     for seed in seeds_of(part, 20_000 if full else GATE_SEEDS, pytestconfig):
         checked(seed, simulated)
 
 
-@pytest.mark.smoke
-def test_a_chat_without_faults_equals_its_plain_run(simulated: Countermand, full: bool) -> None:
-    for seed in range(5_000 if full else 30):
+@in_parts
+def test_a_chat_without_faults_equals_its_plain_run(simulated: Countermand, part: int, full: bool) -> None:
+    for seed in range(part, 5_000 if full else 48, PARTS):
         verdict = _checked_case(generate_chat(seed, has_faults=False), simulated, f"{seed} --chats fault-free")
 
         assert verdict.outcome is Outcome.EQUALS_PLAIN, f"seed {seed}: {verdict}"
