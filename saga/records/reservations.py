@@ -10,6 +10,7 @@ A purchase's row makes each change idempotent. It remains after a refusal or a r
 
 from collections import Counter
 from datetime import date, timedelta
+from enum import Enum, auto
 
 from pydantic import Field
 from sqlalchemy import Connection, delete, insert, select
@@ -27,6 +28,14 @@ _GRACE_PERIOD = timedelta(days=2)
 """How long after its end a day still accepts the reservations of calls that were approved late."""
 
 _KEPT_FOR = _GRACE_PERIOD + timedelta(days=1)
+
+
+class _Status(Enum):
+    """What the database knows of a purchase. One that is ``NOT_COUNTED`` was refused or undone."""
+
+    NEW = auto()
+    COUNTED = auto()
+    NOT_COUNTED = auto()
 
 
 class _DailyTotal(FrozenModel):
@@ -54,11 +63,11 @@ class LimitReservation:
 
         def take(connection: Connection) -> str:
             _delete_before(today - _KEPT_FOR, connection)
-            is_counted = self._is_counted(connection)
-            if is_counted:
+            status = self._status(connection)
+            if status is _Status.COUNTED:
                 return ""
             refusal = _refusal(self._wanted, self._read_total(connection), today)
-            if is_counted is not None:
+            if status is _Status.NOT_COUNTED:
                 return refusal or "it was refused or undone before"
             self._set_counted(connection, counted=not refusal)
             return refusal
@@ -67,14 +76,17 @@ class LimitReservation:
 
     async def is_counted(self) -> bool:
         """Whether the day's total includes the purchase."""
-        return bool(await self._database.read(self._is_counted))
+        return await self._database.read(self._status) is _Status.COUNTED
 
     async def set_counted(self, *, counted: bool) -> bool:
         """Add the purchase to the day's total whatever the limit, or take it out. Returns whether the total changed."""
         return await self._database.write(lambda connection: self._set_counted(connection, counted=counted))
 
-    def _is_counted(self, connection: Connection) -> bool | None:
-        return connection.scalar(select(ReservationRow.counted).filter_by(**self._row))
+    def _status(self, connection: Connection) -> _Status:
+        counted = connection.scalar(select(ReservationRow.counted).filter_by(**self._row))
+        if counted is None:
+            return _Status.NEW
+        return _Status.COUNTED if counted else _Status.NOT_COUNTED
 
     def _set_counted(self, connection: Connection, *, counted: bool) -> bool:
         was_counted = connection.scalar(delete(ReservationRow).filter_by(**self._row).returning(ReservationRow.counted))
