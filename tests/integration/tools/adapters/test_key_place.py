@@ -119,6 +119,14 @@ async def test_another_field_with_the_same_definition_keeps_its_key() -> None:
     assert shown["required"] == ["meta"]
 
 
+def test_an_optional_object_is_required_if_only_the_model_can_complete_it() -> None:
+    @compensable(undo=lambda _: None, idempotent=f"meta.{KEY}")
+    def checkout(meta: Meta | None = None) -> None:
+        assert meta
+
+    assert convert_to_openai_tool(checkout)["function"]["parameters"]["required"] == ["meta"]
+
+
 @pytest.mark.parametrize("place", ["mta.key", "meta.idempotency_ky", "meta.agent.key", "meta..key"])
 @pytest.mark.parametrize("form", ["model", "TypedDict", "JSON schema"])
 async def test_a_place_that_does_not_exist_is_rejected(form: str, place: str) -> None:
