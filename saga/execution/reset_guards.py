@@ -5,8 +5,10 @@ decides. So only the activity itself can keep the card from being charged twice,
 """
 
 from itertools import chain
+from weakref import WeakKeyDictionary
 
 from temporalio import activity
+from temporalio.api.history.v1 import WorkflowExecutionStartedEventAttributes
 from temporalio.client import Client
 
 from countermand.saga.history.load import load, own_events
@@ -24,6 +26,20 @@ from countermand.saga.model.reports import LASTING, CompensationStatus
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import StepContext
 
+_latest_start = WeakKeyDictionary[Client, tuple[str, WorkflowExecutionStartedEventAttributes]]()
+"""For each worker's client, the run whose start it has read last. A revocation's undos come one after another."""
+
+
+async def start_of_own_run() -> WorkflowExecutionStartedEventAttributes:
+    """How the run of the running activity has started, which never changes."""
+    client = activity.client()
+    info = activity.info()
+    run_id, start = _latest_start.get(client, (None, None))
+    if start is None or run_id != info.workflow_run_id:
+        start = await read_start(client, str(info.workflow_id), info.workflow_run_id)
+        _latest_start[client] = (str(info.workflow_run_id), start)
+    return start
+
 
 async def is_reset_run(call: StepContext) -> bool:
     """Whether a reset has created the run of the running activity."""
@@ -32,7 +48,7 @@ async def is_reset_run(call: StepContext) -> bool:
     writes_ledger = info.workflow_id == call.saga_id or str(info.workflow_id).startswith(SETTLE)
     if not writes_ledger or execution_of(run_id) == call.execution:
         return False
-    return (await read_start(activity.client(), str(info.workflow_id), run_id)).original_execution_run_id != run_id
+    return (await start_of_own_run()).original_execution_run_id != run_id
 
 
 async def undone_before_reset(step: UndoInput, tool: ToolSpec) -> UndoOutput | None:

@@ -22,7 +22,7 @@ from countermand.saga.execution.activity_context import (
 )
 from countermand.saga.execution.equal_effects import ANOTHER_EFFECT, probe_shows_another, without_later_calls
 from countermand.saga.execution.later_sagas import harmed_sagas
-from countermand.saga.execution.reset_guards import undone_before_reset
+from countermand.saga.execution.reset_guards import start_of_own_run, undone_before_reset
 from countermand.saga.execution.results import (
     log_for_saga,
     recorded_args,
@@ -40,9 +40,9 @@ from countermand.saga.execution.undo_verification import (
 )
 from countermand.saga.execution.undoable import check_undoable, check_undoable_again
 from countermand.saga.execution.unnamed import check_same_folder
+from countermand.saga.history.extract import decode
 from countermand.saga.history.payloads import StepPayloads, load_payloads
 from countermand.saga.history.runs import ClosedSaga, read_closed, read_closed_since
-from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.ledger.handover import Handover, RevocationTrigger
 from countermand.saga.ledger.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
@@ -272,7 +272,7 @@ async def _revocation_of(call: StepContext) -> Handover | None:
     info = activity.info()
     if info.workflow_id == call.saga_id:
         return None
-    handover = await read_start_input(activity.client(), str(info.workflow_id), Handover)
+    handover = await decode(activity.client().data_converter, (await start_of_own_run()).input, Handover)
     return handover if handover.is_revoked else None
 
 
