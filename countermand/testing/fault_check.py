@@ -140,6 +140,7 @@ async def run_check(
         driver = stack.enter_context(open_driver(subject, bundle, options, is_scripted=not isinstance(first, Path)))
         if names and InjectedFault.KILL in faults:
             driver.fresh_process = await stack.enter_async_context(FreshProcess.started(names))
+        driver.bundles_faulty_sagas = False
         driver.watcher = review and CallWatcher(driver.observations.calls, options.state)
         without_fault, first_run = await driver.run(asks_model=driver.is_scripted)
         driver.watcher = None

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from temporalio.client import Client, WorkflowFailureError
 
-from countermand.saga.history.segments import read_state
+from countermand.saga.history.segments import RUNNING, published_state
 from countermand.saga.ledger.handover import RevocationTrigger
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import LASTING, Residual, ResidualStatus, SagaReport, SagaState
@@ -50,7 +50,9 @@ class ObservedRun:
             if saga_id in self.reports:
                 continue
             saga = self.client.get_workflow_handle(saga_id)
-            if await read_state(self.client, saga_id) is SagaState.OPEN:
+            # Only its own workflow can keep a saga open, so its later segments need not be looked for.
+            own = await saga.describe()
+            if own.status is RUNNING and published_state(own) is SagaState.OPEN:
                 if not cancel_open:
                     continue
                 await saga.cancel(reason="the conversation has left it open")

@@ -11,7 +11,7 @@ import shlex
 import sys
 import tempfile
 import uuid
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
@@ -44,6 +44,12 @@ if TYPE_CHECKING:
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""
+
+_ONE_PARTITION = (
+    "--dynamic-config-value", "matching.numTaskqueueReadPartitions=1",
+    "--dynamic-config-value", "matching.numTaskqueueWritePartitions=1",
+)  # fmt: skip
+"""Each ``isolated`` block has new task queues. By default the server loads four partitions of each, and forwards."""
 
 DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
@@ -108,7 +114,7 @@ def new_namespace() -> tuple[str, str]:
 @cache
 def _process_server() -> WorkflowEnvironment:
     """Start the one dev server that all ``isolated`` blocks of this process share."""
-    return asyncio.run(_start_local([], silent_runtime()))
+    return asyncio.run(_start_local([], silent_runtime(), _ONE_PARTITION))
 
 
 async def _register(client: Client, namespace: str) -> None:
@@ -122,12 +128,14 @@ async def _register(client: Client, namespace: str) -> None:
     )
 
 
-async def _start_local(plugins: list[Plugin], runtime: Runtime | None = None) -> WorkflowEnvironment:
+async def _start_local(
+    plugins: list[Plugin], runtime: Runtime | None = None, options: Sequence[str] = ()
+) -> WorkflowEnvironment:
     with _in_servers_group(find_temporal().path) as script:
         return await WorkflowEnvironment.start_local(
             dev_server_existing_path=script,
             # Its banner would be printed to standard output, which is for results.
-            dev_server_extra_args=[*LOW_LATENCY, "--output", "none"],
+            dev_server_extra_args=[*LOW_LATENCY, *options, "--output", "none"],
             dev_server_log_level="never",  # it logs an error for each poll that a stopping worker cancels
             dev_server_startup_timeout=_START_TIMEOUT,
             search_attributes=SEARCH_ATTRIBUTES,
@@ -180,7 +188,8 @@ def _in_servers_group(installed: Path) -> Generator[str]:
     with tempfile.TemporaryDirectory() as folder:
         program = Path(folder) / installed.name
         join = shlex.join([sys.executable, "-ISc", _JOIN_GROUP, str(servers_group()), str(installed)])
-        program.write_text(f'#!/bin/sh\nexec {join} "$@"\n', "utf-8")
+        # A test's server is short-lived, so it may trade memory for fewer of Go's garbage collections.
+        program.write_text(f'#!/bin/sh\nexport GOGC="${{GOGC:-400}}"\nexec {join} "$@"\n', "utf-8")
         program.chmod(0o700)
         yield str(program)
 

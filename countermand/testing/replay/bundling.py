@@ -114,11 +114,15 @@ def find_question(interrupt_id: str, runs: Sequence[RecordedRun]) -> RecordedQue
     return None
 
 
-async def bundle_messages(client: Client, groups: Sequence[Sequence[RecordedRun]]) -> list[BundledMessage]:
-    """Make one message of each group of runs."""
+async def bundle_messages(
+    client: Client, groups: Sequence[Sequence[RecordedRun]], *, with_sagas: bool = True
+) -> list[BundledMessage]:
+    """Make one message of each group of runs. Only ``with_sagas`` are their histories read."""
     runs = [run for group in groups for run in group]
     effects = {tool: effect for run in runs for tool, effect in run.effects.items()}
-    last_message_of = {run.saga: index for index, group in enumerate(groups) for run in group if run.saga}
+    last_message_of = {
+        run.saga: index for index, group in enumerate(groups) for run in group if run.saga and with_sagas
+    }
 
     sagas: list[list[BundledSaga]] = [[] for _ in groups]
     inbox: JsonObject = {}

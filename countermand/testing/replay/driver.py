@@ -121,6 +121,7 @@ class ReplayDriver:
         fresh_process: Runs the undos after a kill.
         observations: What its runs have shown of the real tools.
         watcher: A callback for the graph's runs.
+        bundles_faulty_sagas: Whether ``actual`` has the sagas of a run with a fault, which is never compared.
     """
 
     sagas: Countermand
@@ -132,6 +133,7 @@ class ReplayDriver:
     fresh_process: FreshProcess | None = None
     observations: Observations = field(default_factory=Observations)
     watcher: BaseCallbackHandler | None = None
+    bundles_faulty_sagas: bool = True
 
     @cached_property
     def real_tools(self) -> RealTools:
@@ -230,7 +232,9 @@ class ReplayDriver:
             if run.injector.target is not None:
                 break
 
-        messages = await bundle_messages(observed.client, [runs or [RecordedRun()] for runs in player.runs])
+        groups = [runs or [RecordedRun()] for runs in player.runs]
+        with_sagas = run.injector.target is None or self.bundles_faulty_sagas
+        messages = await bundle_messages(observed.client, groups, with_sagas=with_sagas)
         with_changes = tuple(
             message.model_copy(update={"state_changes": sent.state_changes})
             for message, sent in zip(messages, run.sent, strict=True)

@@ -69,7 +69,8 @@ def replay_bundle(
     )
     report, _ = blocking(run_bundle)(graph, path, options, fault=fault, record=record)
     if report.finding:
-        raise AssertionError(f"{path.name}: {report.finding}") from report.finding.error
+        problems = "\n".join(map(str, report.findings))
+        raise AssertionError(f"{path.name}: {problems}") from report.finding.error
     return report
 
 
