@@ -133,6 +133,16 @@ def state_reader(state: Callable[[], object]) -> Callable[[], Coroutine[None, No
     return read
 
 
+async def run_stage(stage: Callable[[], object] | None) -> None:
+    """Call the user's stage function, if there is one. An error names it, and so does not pass for ours."""
+    try:
+        await result_of(stage)
+    except Exception as error:
+        raise CountermandError(
+            f"the stage function (stage= or --stage) raised {type(error).__name__}: {as_one_line(error)}"
+        ) from error
+
+
 async def result_of(function: Callable[[], object] | None) -> object:
     """Call a sync or async function, if there is one."""
     result = function() if function else None

@@ -35,7 +35,7 @@ from countermand.testing.fresh_process import FreshProcess
 from countermand.testing.generated_values import GeneratedValueMap, ids_in
 from countermand.testing.harness import application_of, isolated_client
 from countermand.testing.observed_run import ObservedRun
-from countermand.testing.provider_state import recorded_changes, result_of, state_reader
+from countermand.testing.provider_state import recorded_changes, result_of, run_stage, state_reader
 from countermand.testing.recorded_responses import ArgumentOverride, RecordedResponseCache
 from countermand.testing.replay.bundle import BundledMessage, ReplayBundle
 from countermand.testing.replay.bundling import bundle_messages, parts_of_graph
@@ -190,7 +190,7 @@ class ReplayDriver:
             self.fresh_process,
         )
         providers = RecordedProviders(player, self.sagas, is_plain=is_plain)
-        await result_of(self.options.stage)
+        await run_stage(self.options.stage)
         with player.stubbing_tools([*self.options.tools, *undeclared_tools_in(self.graph)]):
             async with isolated_client(self.sagas, injector, providers) as client:
                 run = ReplayRun(ObservedRun(client, injector, await injector.state()), player, is_plain, self.bundle)

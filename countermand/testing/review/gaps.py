@@ -117,6 +117,8 @@ class _ToolReview:
             yield from self._about_recovery(self._spec)
         else:
             yield self._ask(Question.UNDECLARED, *lines.READ_TEMPLATE, *lines.WRITE_TEMPLATES)
+            if self._tool.has_pair_as_result:
+                yield self._ask(Question.PAIR, "call.result[0]", source="schema")
             if sets := lines.sets(self._tool):
                 yield self._ask(Question.OVERWRITES, sets, source="run")
         yield from self._about_keys()

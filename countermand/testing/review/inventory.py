@@ -19,6 +19,7 @@ from countermand.saga.model.types import EffectKind
 from countermand.testing.replay.observations import Observations, ObservedCall
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.internals import code_of, injected_names
+from countermand.tools.adapters.mcp_results import is_mcp_tool
 from countermand.tools.adapters.saga_tool import DECLARED, SagaTool
 from countermand.tools.type_hints import hints_of
 
@@ -78,6 +79,12 @@ class ReviewedTool:
         if self.tool is None:
             return False
         return bool(injected_names(self.tool)) or RunnableConfig in hints_of(code_of(self.tool)).values()
+
+    @property
+    def has_pair_as_result(self) -> bool:
+        """Whether ``call.result`` holds an artifact too, and not only what a model reads and a run shows."""
+        tool = self.tool
+        return tool is not None and tool.response_format == "content_and_artifact" and not is_mcp_tool(tool)
 
     def hint(self, name: Literal["read_only_hint", "idempotent_hint"]) -> bool | None:
         """An annotation of its MCP server; None if it has none."""

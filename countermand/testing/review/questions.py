@@ -32,6 +32,7 @@ class Question(Enum):
         "above @tool or as compensable(...)(tool); the names are imported from countermand. If you can't look a "
         "call up, omit probe=: a lost response then needs a person."
     )
+    PAIR = _optional("Do their functions read call.result? It is the pair (content, artifact). For the content:")
     OVERWRITES = _optional("Unless these fields are counters, their tools are @restorable, with:")
     READS = _required(
         "Do these tools only read? Leave out any that was refused, or that writes where --state does not look. In wrap:"

@@ -2,12 +2,13 @@
 
 from typing import Any
 
+import pytest
 from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Countermand
-from countermand.testing import InjectedFault
+from countermand import Countermand, CountermandError
+from countermand.testing import InjectedFault, acheck
 from countermand.testing.fault_check import run_check
 from countermand.testing.replay.options import ReplayOptions
 from countermand.testing.review.gaps import review
@@ -62,3 +63,11 @@ async def test_an_argument_that_differs_in_a_repeat_gets_no_once_per() -> None:
     report = await review_of(graph, agency.state, InjectedFault.REFUSAL)
 
     assert [each.tool for each in report.questions if each.name == "once_per"] == ["book"]
+
+
+async def test_an_error_of_the_stage_function_names_it() -> None:
+    agency = Agency()
+    agent = Countermand(name="agency").wrap(create_agent(Model(agency=agency), [booking(agency)]))
+
+    with pytest.raises(CountermandError, match=r"the stage function \(stage= or --stage\) raised KeyError"):
+        await acheck(agent, "A trip", state=agency.state, stage={}.popitem)

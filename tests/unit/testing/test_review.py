@@ -148,6 +148,23 @@ def test_a_plain_graph_gets_all_questions_at_once_each_once_and_no_guess(reviewe
     assert len(str(report).split()) < 550
 
 
+def test_a_result_that_is_a_pair_is_pointed_out(reviewed: Reviewer) -> None:
+    report = reviewed("""
+        def book(at: str): ...
+
+        pair = {"description": "Book.", "response_format": "content_and_artifact"}
+        tools = [
+            StructuredTool.from_function(book, name="with_artifact", **pair),
+            StructuredTool(func=book, name="of_mcp", args_schema={"type": "object", "properties": {}}, **pair),
+            StructuredTool.from_function(book, description="Book."),
+        ]
+        sagas = Countermand(name="diner")
+        agent = create_agent(ScriptedModel.calling("book"), tools)
+    """)
+
+    assert [(each.tool, each.lines) for each in asked(report, "pair")] == [("with_artifact", ("call.result[0]",))]
+
+
 def test_a_line_with_a_blank_is_a_syntax_error(reviewed: Reviewer) -> None:
     questions = [*reviewed(PLAIN).questions, *reviewed(program()).questions]
     blanks = {line.strip().lstrip("@") for each in questions for line in each.lines if "<" in line}
