@@ -286,5 +286,6 @@ def test_a_customer_reads_of_purchases_and_not_of_their_reservations(sagas: Coun
         shop.wrap(desk.agent("book:pad"), **options).invoke(GO)
 
     assert "Undone: book (pen). " in notice
-    assert [(saga.summary, [step.title for step in saga.steps]) for saga in preview.sagas] == [("Book: ink", ["Book"])]
+    shown = [(saga.summary, [step.title for step in saga.steps]) for saga in preview.sagas]
+    assert shown == [("Book: ink", ["book (ink)"])]
     assert desk.booked == ["pad"]

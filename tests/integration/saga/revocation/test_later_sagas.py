@@ -426,7 +426,7 @@ def test_a_chat_leaves_what_another_saga_relies_on(
     assert "".join(capsys.readouterr()).count("is in use by a later order. Please contact us with") == 1
 
 
-def test_a_step_with_only_a_probe_is_unchecked_for_every_reader(shop: Shop) -> None:
+def test_a_step_with_only_a_probe_is_unchecked_for_an_operator(shop: Shop) -> None:
     tables: dict[str, str] = {}
 
     @compensable(
@@ -441,7 +441,7 @@ def test_a_step_with_only_a_probe_is_unchecked_for_every_reader(shop: Shop) -> N
 
     preview = shop.preview(id=shop.commit("reserve"))
 
-    assert preview.sagas[0].steps[0].for_customer == "Reserve: will be undone, unchecked"
+    assert preview.sagas[0].steps[0].for_customer == '"reserve a table" will be undone'
     assert str(preview).endswith("1 saga will be undone; 1 step unchecked.")
 
 
