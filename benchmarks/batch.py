@@ -30,6 +30,7 @@ from langchain_core.tracers.context import register_configure_hook
 from plain_agent import PLAIN_GRAPH, PlainAgent, ask, call_tool, plain_graph
 from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
+from temporalio.service import GrpcCompression
 from temporalio.worker import Worker
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
@@ -91,7 +92,10 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
         register_configure_hook(handler, inheritable=True)
     threads = open_checkpoints(Settings(state_folder=folder))
     plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads, cipher=load_cipher(folder))
-    client = await Client.connect(address, namespace=Settings().namespace, plugins=[plugin])
+    # As in ``countermand worker``. The plain graph shares this client.
+    client = await Client.connect(
+        address, namespace=Settings().namespace, plugins=[plugin], grpc_compression=GrpcCompression.NONE
+    )
     plain = Worker(
         client,
         task_queue=PLAIN_QUEUE,

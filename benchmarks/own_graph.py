@@ -46,6 +46,7 @@ from own_graph_app import (
 from temporalio.client import Client, WorkflowHandle
 from temporalio.common import RawValue
 from temporalio.langgraph import LangGraphPlugin
+from temporalio.service import GrpcCompression
 from temporalio.worker import Worker
 
 from countermand import Countermand, Settings, compensable, read_only
@@ -195,7 +196,9 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
         client = await sagas.client()
         guarded = sagas.wrap(build(think, tools_node(guarded_book)).compile(checkpointer=saver), reads=[look_up.name])
-        plain = await Client.connect(settings.temporal_host, namespace=settings.namespace)
+        plain = await Client.connect(
+            settings.temporal_host, namespace=settings.namespace, grpc_compression=GrpcCompression.NONE
+        )
         await stack.enter_async_context(protocol_floor.worker(plain))
 
         async def ours() -> object:

@@ -15,7 +15,7 @@ from temporalio.converter import DataConverter
 from temporalio.envconfig import ClientConfig, ClientConnectConfig
 from temporalio.plugin import SimplePlugin
 from temporalio.runtime import Runtime
-from temporalio.service import RPCError, RPCStatusCode, TLSConfig
+from temporalio.service import GrpcCompression, RPCError, RPCStatusCode, TLSConfig
 
 from countermand.payloads.converter import data_converter, storage_in
 from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError, load_cipher
@@ -199,6 +199,8 @@ async def _connect(
                 tls=tls,
                 api_key=profile.get("api_key"),
                 rpc_metadata=profile.get("rpc_metadata", {}),
+                # Encrypted payloads don't shrink, so gzip would only cost time, here and in the server.
+                grpc_compression=GrpcCompression.NONE,
             )
         await _describe_namespace(client)
     except RPCError as error:
