@@ -122,8 +122,8 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv)
     assert [line.id for line in first.lines] == ["l1", "l2", "l3"]
     told = {(one.tool, one.kind, one.lines, one.message) for one in first.failures}
     assert told == {
-        ("send_confirmation", CauseKind.ABORTED, 1, "send_confirmation: mail.send: declined"),
-        ("register_domain_route", CauseKind.ABORTED, 1, "register_domain_route: dns.register: declined"),
+        ("send_confirmation", CauseKind.ABORTED, 1, "send_confirmation: The provider has declined it"),
+        ("register_domain_route", CauseKind.ABORTED, 1, "register_domain_route: The provider has declined it"),
     }
 
     await batches.resume(saga_env.client, batch, retry=FAILED)
