@@ -130,7 +130,8 @@ async def test_the_conversation_that_was_used_last_is_listed_first(shop: Shop) -
 
     await shop.say("older", "hello again")
 
-    assert await shop.sees("customer-own", "conversations:1", "older")
+    # A topic outlives its last reader for a moment, so the next one may first get its earlier value.
+    await until(lambda: shop.sees("customer-own", "conversations:1", "older"))
 
 
 async def test_a_turn_without_a_saga_is_found_in_the_audit_log(shop: Shop, tmp_path: Path) -> None:
