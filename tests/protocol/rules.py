@@ -32,7 +32,7 @@ class Rule(Enum):
     CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:SagaExecutor.check_open"
     UNINTERRUPTED = "No cancel interrupts a rollback", "saga.model.workflow_helpers:uninterrupted"
     PIVOT = "After an irreversible step, nothing is undone", "saga.execution.rollback:roll_back"
-    SIBLINGS = "An irreversible step waits for concurrent steps", "saga.execution.step_runner:StepRunner._siblings_done"
+    SIBLINGS = "An irreversible step waits for concurrent steps", "saga.execution.pivot_waits:running_steps_succeed"
     RESIDUALS = "A workflow holds residuals until they are decided", "saga.execution.handing_over:hand_over"
     JANITOR = "A lost saga is recovered from its history", "saga.recovery.janitor:sweep"
     ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.terminated_saga:needs_recovery"

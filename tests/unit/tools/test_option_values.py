@@ -28,7 +28,9 @@ VALUES: dict[str, st.SearchStrategy[object]] = {
 
 # An option that is not listed takes none of the values above: it needs a certain word, or the name of an argument.
 OPTIONS_THAT_TAKE = {
-    "boolean": "idempotent independent_undo interrupts_first optional outbox resumes sensitive trusted_output",
+    "boolean": (
+        "idempotent independent_undo interrupts_first only_informs optional outbox resumes sensitive trusted_output"
+    ),
     "count": "max_attempts",
     "duration": "lands_within visible_within timeout",
     "zero": "lands_within",
@@ -48,7 +50,7 @@ def declare(option: str, value: object) -> None:
     decorator: Any = partial(compensable, undo=lambda _: None, probe=lambda _: None)
     if option in {"read", "write", "delete", "sets", "result", "version"}:
         decorator = partial(restorable, read=lambda _: None, write=lambda _: None, sets=lambda _: None, locks="seat")
-    elif option == "outbox":
+    elif option in {"only_informs", "outbox"}:
         decorator = irreversible
     decorator(**{option: value})(book)
 
