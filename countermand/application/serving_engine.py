@@ -51,7 +51,8 @@ class ServingEngine(ApplicationEngine):
         from countermand.runtime.serving import serving
         from countermand.runtime.worker import plugin_of
 
-        settings, options = self._settings, self._worker_options
+        settings = self._settings
+        options = self._worker_options
         serve = partial(
             serving,
             settings,

@@ -85,7 +85,8 @@ def recorded_changes(before: ProviderState, after: ProviderState) -> tuple[str, 
 
 def overwritten_fields(before: ProviderState, after: ProviderState) -> JsonObject | None:
     """The new values, if two readings differ only in plain fields that one object had already. Secrets are masked."""
-    old, new = before.value, after.value
+    old = before.value
+    new = after.value
     while True:
         match old, new:
             case list(), list():

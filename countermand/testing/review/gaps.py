@@ -133,7 +133,8 @@ class _ToolReview:
         lost_response = "resent" if spec.idempotent else "needs a person"
         repeat = "same values" if spec.is_restorable else "twice"
         if spec.undo is None:
-            crash, revocation = "not sent" if spec.outbox else "stays", "stays"
+            crash = "not sent" if spec.outbox else "stays"
+            revocation = "stays"
         else:
             is_at_risk = self._why_not_found(spec) in {Question.NOT_REGISTERED, Question.MADE_BY_FACTORY}
             crash = "undo at risk" if is_at_risk else "undone"
