@@ -44,7 +44,7 @@ def commit_transaction() -> str:
     transaction.apply_options()
     transaction.run_state.requested_outcome.request_commit()
     _save(transaction)
-    if not transaction.calls.records:
+    if not transaction.calls.rows:
         return "Nothing is open. What was rolled back earlier stays undone: do it again if the user wants it."
     return "It commits when you have answered."
 

@@ -599,5 +599,5 @@ class EffectFreeNodeCache(BaseCache[object]):
                 # The functional API does not name its task here, so that is found by the object that it has returned.
                 names = {name for name, result in self._task_results if has_returned(writes, result)}
         # Another task may have taken a call over meanwhile.
-        positions = [position for record in self._calls.records for position in (record.position, *record.stored_in)]
+        positions = [position for row in self._calls.rows for position in (row.position, *row.stored_in)]
         return bool(names) and names.isdisjoint(segment.node for segment in chain.from_iterable(positions))

@@ -179,7 +179,7 @@ class TransactionBlock:
 
 async def _why_not_continue(_saga_id: str, run_state: RunState) -> str:
     """The code of a block that has died runs again, and its calls get their results. A graph in it would start over."""
-    if any(record.position for record in run_state.calls.records):
+    if any(row.position for row in run_state.calls.rows):
         return "a graph within its block has made calls: pass the idempotency_key in that graph's config instead"
     return ""
 

@@ -44,7 +44,7 @@ def may_be_in_effect(outcome: CallOutcome | None, compensation: CompensationStat
 
     - ``SagaStep.leaves_no_effect`` also needs the end of the watch for a late request.
     - ``is_untouched`` is false as soon as an undo is due.
-    - ``CallRecord.may_have_effect``, in a graph's table of calls, knows of no undo.
+    - ``CallRow.may_have_effect``, in a graph's table of calls, knows of no undo.
     """
     return outcome is not CallOutcome.REFUSED and compensation not in NOTHING_LEFT
 

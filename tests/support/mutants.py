@@ -46,17 +46,17 @@ def replace_siblings_too(real, made_at, *, by):
     return (made_at[: len(parent)] == parent and is_sibling) or real(made_at, by=by)
 
 
-def take_a_call_in_use(real, record, site):
-    return real(record.model_copy(update={"unclaimed": True}), site)
+def take_a_call_in_use(real, row, site):
+    return real(row.model_copy(update={"unclaimed": True}), site)
 
 
 def keep_the_drawn_number(_real, _numbering, drawn):
     return drawn
 
 
-def hold_nothing(real, record, **options):
-    real(record, **options)
-    record.stored_in = ()
+def hold_nothing(real, row, **options):
+    real(row, **options)
+    row.stored_in = ()
 
 
 def cut_off_events(real, caller):

@@ -53,7 +53,7 @@ AGENTS = {
         77, Change(_CHILDREN, "ChildTaskNumbering._begin_series", mutants.keep_the_drawn_number)
     ),
     "a stored result holds no call": SeedMutation(
-        77, Change("agents/langgraph/table/rows.py", "CallRecord.unclaim", mutants.hold_nothing)
+        77, Change("agents/langgraph/table/rows.py", "CallRow.unclaim", mutants.hold_nothing)
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274, Change(_TABLE, "CallTable.code_failed", returning(None))

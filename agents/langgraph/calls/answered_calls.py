@@ -19,7 +19,7 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessag
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallStatus
 from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.internals import current_messages
-from countermand.agents.langgraph.table.rows import CallRecord, fingerprint_of
+from countermand.agents.langgraph.table.rows import CallRow, fingerprint_of
 from countermand.agents.langgraph.task_positions import blocked_at, node_of
 from countermand.agents.langgraph.tool_arguments import comparable_json, without_defaults
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
@@ -55,7 +55,7 @@ def answer_in_thread(
         return None
 
     answer = next((each.answer for each in of_tool if each.call["id"] == call_id), None)
-    rows = [row for row in calls.records if row.tool == tool.name and call_id in row.call_ids]
+    rows = [row for row in calls.rows if row.tool == tool.name and call_id in row.call_ids]
     last = next((row for row in reversed(rows) if row.fingerprint == fingerprint_of(given)), None)
     if answer is None or _is_asked_anew(task, call_id) or _may_be_made_again(last, rows):
         return None
@@ -64,10 +64,10 @@ def answer_in_thread(
 
     if tool.effect is not EffectKind.READ and not any(row.is_blocked for row in rows):
         node = node_of(task.position)
-        record = calls.add_blocked(blocked_at(node[:-1], node[-1].graph, node[-1].step - 1), tool.name, given, call_id)
-        record.description = describe_call(tool.name, args)
-        record.declare(tool.optional, excused=excused)
-        record.refuse(masked(f"{tool.name}: {answer.text:.200}"))
+        blocked = calls.add_blocked(blocked_at(node[:-1], node[-1].graph, node[-1].step - 1), tool.name, given, call_id)
+        blocked.description = describe_call(tool.name, args)
+        blocked.declare(tool.optional, excused=excused)
+        blocked.refuse(masked(f"{tool.name}: {answer.text:.200}"))
     # To LangChain's callbacks, a denial without the status "error" looks like a result.
     for run_id, slot in task.slots.copy().items():
         if slot.call.call_id == call_id:
@@ -76,7 +76,7 @@ def answer_in_thread(
     return answer
 
 
-def _may_be_made_again(last: CallRecord | None, rows: Sequence[CallRecord]) -> bool:
+def _may_be_made_again(last: CallRow | None, rows: Sequence[CallRow]) -> bool:
     """Whether a call's answer is the tool's own, and does not stand for this call.
 
     Args:

@@ -24,24 +24,24 @@ def track_composite_call(
                 earlier.unclaim_for_good()
 
     site = CallSite(task.position, by_model=call.call_id is not None, only_call=is_only_call)
-    record = calls.enter(site, call.tool.name, args)
-    record.add_id(call.call_id)
-    # Only the inner calls count as effects. They send this record to the saga, which may hear nothing after them.
-    record.expect_effect()
-    record.superseded = True
+    row = calls.enter(site, call.tool.name, args)
+    row.add_id(call.call_id)
+    # Only the inner calls count as effects. They send this row to the saga, which may hear nothing after them.
+    row.expect_effect()
+    row.superseded = True
 
     task.composite_calls[call.run_id] = call
     try:
         yield
     except BaseException as error:
         # Unless the call is made again, the run must not commit with only a part of its inner calls.
-        record.cut_short()
+        row.cut_short()
         if isinstance(error, Exception) and not is_pause(error):
             transaction.fail(error)
         raise
     else:
-        record.record_reply(has_result=True, refusal="")
-        record.superseded = True
+        row.record_reply(has_result=True, refusal="")
+        row.superseded = True
     finally:
-        record.running = False
+        row.running = False
         del task.composite_calls[call.run_id]

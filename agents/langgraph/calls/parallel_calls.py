@@ -133,7 +133,7 @@ class ParallelCallOrder:
         with self._lock:
             call.tool = tool
             self._set(call, ParallelCallStatus.WAITING)
-            # Say a read of this message ended before the pause. LangGraph does not make it again, and no record shows
+            # Say a read of this message ended before the pause. LangGraph does not make it again, and no row shows
             # that it has ended. So a resumed call does not wait for the reads that have not begun.
             not_coming = self._expected_reads() if is_repeat else []
 

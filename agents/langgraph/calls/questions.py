@@ -24,7 +24,7 @@ from itertools import count
 from langgraph.errors import GraphInterrupt
 
 from countermand.agents.langgraph.internals import ResumeValues, answering_from, is_pause
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 
 
 class TaskQuestions:
@@ -38,62 +38,62 @@ class TaskQuestions:
         # By a call's identity. A middleware may make the call several times, and each try has answers of its own.
         self._answers: dict[str, _OwnAnswers] = {}
 
-    def enter(self, record: CallRecord, *, is_repeat: bool, turn: int | None) -> CallQuestions:
+    def enter(self, row: CallRow, *, is_repeat: bool, turn: int | None) -> CallQuestions:
         """Reserve a call's answers. Call this in the task's own context.
 
         Args:
-            record: The call.
+            row: The call.
             is_repeat: Whether it was made before.
             turn: Its place among the calls of its message; None if no other call has to wait for its question.
         """
         with self._lock:
             if self._values is None:
                 self._values = ResumeValues.of_running_task(skipping=self._reserved)
-            if record.identity not in self._answers:
-                self._answers[record.identity] = self._reserve(record, is_repeat=is_repeat)
+            if row.identity not in self._answers:
+                self._answers[row.identity] = self._reserve(row, is_repeat=is_repeat)
             # A node may make thousands of calls, of which only these still matter.
             self._calls[:] = [call for call in self._calls if not call.ended.done() or call.has_question]
-            call = CallQuestions(record, self._answers[record.identity], self._values, turn, self._calls)
+            call = CallQuestions(row, self._answers[row.identity], self._values, turn, self._calls)
             self._calls.append(call)
             return call
 
-    def _reserve(self, record: CallRecord, *, is_repeat: bool) -> _OwnAnswers:
+    def _reserve(self, row: CallRow, *, is_repeat: bool) -> _OwnAnswers:
         values = self._values
         if values is None:
             return _OwnAnswers((), takes_others=False)
 
         takes_others = not is_repeat
-        if record.interrupts:
+        if row.interrupts:
             # Until 0.7.1, a row had only the number of its answers.
-            record.answers = tuple(values.draw() for _ in range(min(record.interrupts, values.count)))
-            record.interrupts = 0
+            row.answers = tuple(values.draw() for _ in range(min(row.interrupts, values.count)))
+            row.interrupts = 0
             takes_others = True
 
-        is_waiting = not (record.done or record.refusal)
-        if any(place >= values.count + is_waiting for place in record.answers):
+        is_waiting = not (row.done or row.refusal)
+        if any(place >= values.count + is_waiting for place in row.answers):
             # A fork or an update of the state has dropped the task's answers.
-            record.answers = ()
+            row.answers = ()
             takes_others = True
-        elif values.count in record.answers:
+        elif values.count in row.answers:
             values.add_unaddressed()
-        self._reserved.update(record.answers)
-        return _OwnAnswers(record.answers, takes_others=takes_others)
+        self._reserved.update(row.answers)
+        return _OwnAnswers(row.answers, takes_others=takes_others)
 
     def task_raised(self, error: BaseException) -> None:
         """Keep the answers of a task that has failed, or whose last answer was invalid, for its next execution."""
         if self._values is not None and not isinstance(error, GraphInterrupt):
             self._values.store(is_last_invalid=is_pause(error))
 
-    def task_paused(self, pause: GraphInterrupt, records: Iterable[CallRecord]) -> None:
-        """Keep the answers of a task that has paused, and apply rule 1 to the ``records`` of its calls."""
+    def task_paused(self, pause: GraphInterrupt, rows: Iterable[CallRow]) -> None:
+        """Keep the answers of a task that has paused, and apply rule 1 to the ``rows`` of its calls."""
         values = self._values
         if values is None:
             return
         values.store(is_last_invalid=False)
-        asking = next((call.record for call in self._calls if call.has_asked(pause)), None)
-        for record in records:
-            answered = tuple(place for place in record.answers if place < values.count)
-            record.answers = (*answered, values.count) if record is asking else answered
+        asking = next((call.row for call in self._calls if call.has_asked(pause)), None)
+        for row in rows:
+            answered = tuple(place for place in row.answers if place < values.count)
+            row.answers = (*answered, values.count) if row is asking else answered
 
 
 class _OwnAnswers:
@@ -108,20 +108,20 @@ class CallQuestions:
     """The questions of one call.
 
     Attributes:
-        record: The call.
+        row: The call.
         turn: As in ``TaskQuestions.enter``.
         ended: Completed when the call has ended; with the error by which it pauses its task, if any.
     """
 
     def __init__(
         self,
-        record: CallRecord,
+        row: CallRow,
         own: _OwnAnswers,
         values: ResumeValues | None,
         turn: int | None,
         calls_of_task: list[CallQuestions],
     ) -> None:
-        self.record = record
+        self.row = row
         self.turn = turn
         self.ended = Future[BaseException | None]()
         self._own = own
@@ -158,7 +158,7 @@ class CallQuestions:
             raise
         finally:
             received = {place for place in self._places if place is not None and place < values.count}
-            self.record.answers = tuple(sorted({*self.record.answers, *received}))
+            self.row.answers = tuple(sorted({*self.row.answers, *received}))
 
     def _draw(self, values: ResumeValues) -> int | None:
         if self._own.unused:

@@ -235,13 +235,13 @@ class CallScope:
             return
         # A pause would start the saga, to keep this refusal. Its principal can be read only here, within a task.
         self.transaction.apply_options()
-        record = self.transaction.calls.enter(CallSite(task.position, by_model=call_id is not None), name, None)
-        record.refuse(f"{name}: {why}")
-        record.add_id(call_id)
+        row = self.transaction.calls.enter(CallSite(task.position, by_model=call_id is not None), name, None)
+        row.refuse(f"{name}: {why}")
+        row.add_id(call_id)
         optional = self.transaction.graph_tools.optional_of(name, in_subgraph=len(task.position) > 1)
-        record.declare(optional, excused=self.may_continue)
+        row.declare(optional, excused=self.may_continue)
         if isinstance(args := as_json(given), dict):
-            record.record_arguments(args, describe_call(name, args))
+            row.record_arguments(args, describe_call(name, args))
 
     def record_unparsed(
         self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None

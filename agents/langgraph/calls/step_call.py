@@ -31,7 +31,7 @@ from countermand.agents.langgraph.calls.tool_runner import ToolRunner
 from countermand.agents.langgraph.calls.waits import CallWaits
 from countermand.agents.langgraph.internals import checkpoints_before, is_pause
 from countermand.agents.langgraph.table.attempts import ToolAttemptResult
-from countermand.agents.langgraph.table.rows import CallRecord, CallSite, RestChoice, ToolTraits
+from countermand.agents.langgraph.table.rows import CallRow, CallSite, RestChoice, ToolTraits
 from countermand.agents.langgraph.tool_arguments import (
     edited,
     injected_by_caller,
@@ -127,20 +127,20 @@ class StepCall:
             outer_call_id=task.outer_call_ids.get(invocation.run_id, ""),
             ranks=task.ranks(),
         )
-        self._record = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
-        # A new record has no description until ``_describe`` runs.
-        self._is_repeat = bool(self._record.description)
-        # A repeat shares the record, and gives it a later ``made``. ``_is_latest`` notices that.
-        self._made = self._record.made
-        self._describe(self._record, args, excused=excused)
+        self._row = transaction.calls.enter(self._site, self._tool.name, without_defaults(self._tool, args))
+        # A new row has no description until ``_describe`` runs.
+        self._is_repeat = bool(self._row.description)
+        # A repeat shares the row, and gives it a later ``made``. ``_is_latest`` notices that.
+        self._made = self._row.made
+        self._describe(self._row, args, excused=excused)
 
         # If a runnable around the call fails, its retry or its fallback may take the call.
-        task.on_failure.append((invocation.parent_run_id, self._record.unclaim_for_good))
-        self._questions = task.questions.enter(self._record, is_repeat=self._is_repeat, turn=self._turn_to_ask())
+        task.on_failure.append((invocation.parent_run_id, self._row.unclaim_for_good))
+        self._questions = task.questions.enter(self._row, is_repeat=self._is_repeat, turn=self._turn_to_ask())
         self._code = ToolRunner(transaction, invocation, self._questions)
         self._reply = SagaReply()
         self._repeats_residual = False
-        self._replays_refusal = self._record.replays_refusal
+        self._replays_refusal = self._row.replays_refusal
 
     def _turn_to_ask(self) -> int | None:
         """The call's place among those of its message that may ask. An irreversible one waits for all the others."""
@@ -149,9 +149,9 @@ class StepCall:
         slot = self._task.slots.get((self._outer or self._invocation).run_id)
         return slot.siblings.place_of(slot.call) if slot else 0
 
-    def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
+    def _describe(self, row: CallRow, args: JsonObject, *, excused: bool) -> None:
         """Record what the table needs to judge the call without its tool, as in the process that resumes the run."""
-        record.traits = ToolTraits(
+        row.traits = ToolTraits(
             parameters=parameters_of(self._tool),
             alternatives=alternatives_in(self._invocation.tool.definition.declared.options),
             uses_outbox=self._tool.outbox,
@@ -162,20 +162,20 @@ class StepCall:
             defined_as=self._tool.site.qualified_name,
         )
         # The result of an inner call reaches its model within the result of the outer one.
-        record.add_id((self._outer or self._invocation).call_id)
-        record.outer_call_id = self._site.outer_call_id
-        record.declare(self._tool.optional, excused=excused)
-        record.description = describe_call(self._tool.name, args)
+        row.add_id((self._outer or self._invocation).call_id)
+        row.outer_call_id = self._site.outer_call_id
+        row.declare(self._tool.optional, excused=excused)
+        row.description = describe_call(self._tool.name, args)
 
     @contextmanager
     def entered(self) -> Generator[None]:
         """Surround the caller's wait for ``run``: check that the call can be made, and record its outcome."""
-        record = self._record
+        row = self._row
         try:
             if not self._is_read:
-                record.check_state(self._state_read() | self._site.injected)
+                row.check_state(self._state_read() | self._site.injected)
             # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
-            if not record.committed_in:
+            if not row.committed_in:
                 self._transaction.prepare(self._invocation.tool.definition)
             yield
             self._record_reply()
@@ -186,16 +186,16 @@ class StepCall:
             raise
         except BaseException:
             # The caller was cancelled, but the effect may still land. Only a repeat of the call can account for it.
-            record.expect_effect()
+            row.expect_effect()
             if self._is_latest:
-                record.unclaim_for_good()
+                row.unclaim_for_good()
             raise
         finally:
             if self._is_latest:
-                record.running = False
+                row.running = False
             if self._is_read or self._reply.repeated:
                 # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
-                record.superseded = True
+                row.superseded = True
             self._questions.ended.set_result(self._code.last.raised if is_pause(self._code.last.raised) else None)
 
     def _state_read(self) -> dict[str, str]:
@@ -203,53 +203,53 @@ class StepCall:
         initial = self._task.initial_state
         if not self._task.is_tool_node:
             # Say a node has set a field for the first call, and leaves its default now. That is a change.
-            initial = {name: initial[name] for name in initial.keys() - self._record.digests.state.keys()}
+            initial = {name: initial[name] for name in initial.keys() - self._row.digests.state.keys()}
         return state_read_by(self._invocation, initial)
 
     def _record_reply(self) -> None:
         """Record the saga's final reply in the table."""
-        record = self._record
+        row = self._row
         # A tool's own ``interrupt()`` is no refusal, since the resumed run makes the call again.
         refusal = "" if is_pause(self._code.last.raised) else self._reply.error
-        record.record_reply(
+        row.record_reply(
             has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id
         )
 
         if refusal and not self._replays_refusal:
-            record.siblings_started = self._task.siblings_started()
+            row.siblings_started = self._task.siblings_started()
         # A message that a tool has returned to a model names that one call, and so can't be given to a repeat.
         attempt = self._code.last
         has_own_message = self._invocation.call_id is not None and any(map(message_in, attempt.refused))
         if refusal and not (has_own_message or self._replays_refusal):
-            self._transaction.refused_attempts[record.identity] = attempt
-            record.refusal_form = attempt.refusal_form(self._invocation.tool.definition.results)
+            self._transaction.refused_attempts[row.identity] = attempt
+            row.refusal_form = attempt.refusal_form(self._invocation.tool.definition.results)
         if refusal:
-            record.refusal_form = record.refusal_form.model_copy(update={"was_undone": self._reply.was_undone})
+            row.refusal_form = row.refusal_form.model_copy(update={"was_undone": self._reply.was_undone})
 
     @property
     def _is_latest(self) -> bool:
         """Whether no repeat has taken the call. After a node's timeout, its retry may come before this one ends."""
-        return self._record.made is self._made
+        return self._row.made is self._made
 
     async def run(self, caller: WaitingCaller) -> None:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
         transaction = self._transaction
-        record = self._record
+        row = self._row
         if self._replays_refusal:
-            in_this_process = transaction.refused_attempts.get(record.identity)
-            self._code.last = in_this_process or results.refused_before(self._invocation, record.refusal_form)
+            in_this_process = transaction.refused_attempts.get(row.identity)
+            self._code.last = in_this_process or results.refused_before(self._invocation, row.refusal_form)
             self._reply = SagaReply(
-                error=record.refusal, invalid_id=record.has_invalid_id, was_undone=record.refusal_form.was_undone
+                error=row.refusal, invalid_id=row.has_invalid_id, was_undone=row.refusal_form.was_undone
             )
             return
-        if record.committed_in:
+        if row.committed_in:
             # The run is a replay or a fork, and an earlier saga has made this call.
-            self._reply = await self._earlier_result(record.committed_in)
+            self._reply = await self._earlier_result(row.committed_in)
             return
         if original_outcome := transaction.request.original_outcome:
             # The run repeats a request with an idempotency key.
-            self._reply = original_outcome.reply_to(record.identity, self._tool, recorded_arguments(self._invocation))
-            form = original_outcome.refusal_of(record.identity).form
+            self._reply = original_outcome.reply_to(row.identity, self._tool, recorded_arguments(self._invocation))
+            form = original_outcome.refusal_of(row.identity).form
             self._code.last = results.refused_before(self._invocation, form)
             if form.was_undone:
                 self._reply = self._reply.model_copy(update={"was_undone": True})
@@ -260,12 +260,12 @@ class StepCall:
         await transaction.displace_other_run()
         await self._questions.await_turn()
         await self._await_checkpoints(caller)
-        waits = CallWaits(transaction, self._task, record)
+        waits = CallWaits(transaction, self._task, row)
         while not caller.left:
             reply = await self._send_or_refuse(waits, caller)
             self._reply = reply
             if reply.pending is not None:
-                record.expect_effect()
+                row.expect_effect()
                 await waits.for_provider(reply.pending, caller)
             elif reply.approval is not None:
                 await waits.for_approval(reply.approval, caller, tells_model=self._invocation.call_id is not None)
@@ -287,17 +287,17 @@ class StepCall:
     async def _earlier_result(self, saga_id: str) -> SagaReply:
         """Fetch the call's result from the history of the workflow that has made it, or else from the saga's record."""
         transaction = self._transaction
-        if reply := await transaction.saga(saga_id).result(self._record.identity):
+        if reply := await transaction.saga(saga_id).result(self._row.identity):
             return reply
         saga = await read_saga(await transaction.engine.client(), saga_id)
         args = recorded_arguments(self._with_edits())
         steps = [step for step in saga.steps if is_call(step, self._tool.name, args) and step.result is not None]
-        equal_calls = [each for each in transaction.calls.equal_to(self._record) if each.done]
+        equal_calls = [each for each in transaction.calls.equal_to(self._row) if each.done]
         if len(steps) != len(equal_calls):
             raise CountermandError(
-                f"Temporal no longer has the result of {self._record.description} in saga {saga_id}: send new input"
+                f"Temporal no longer has the result of {self._row.description} in saga {saga_id}: send new input"
             )
-        return SagaReply(result=steps[equal_calls.index(self._record)].result)
+        return SagaReply(result=steps[equal_calls.index(self._row)].result)
 
     def result(self) -> object:
         """Turn the saga's reply into what the tool itself would have returned or raised, and show it in the stream."""
@@ -307,7 +307,7 @@ class StepCall:
         # Progress events are about effects. A call whose tool has raised ``interrupt()`` has no outcome yet.
         if not self._is_read and not is_pause(attempt.raised):
             event = {"countermand": "step", "saga": transaction.saga_client.id, "tool": self._tool.name}
-            transaction.show({**event, "call": self._record.description, "outcome": self._outcome()})
+            transaction.show({**event, "call": self._row.description, "outcome": self._outcome()})
 
         if reply.ended is not None:
             self._stop_run(reply.ended.report.state)
@@ -370,14 +370,14 @@ class StepCall:
 
     async def _send_or_refuse(self, waits: CallWaits, caller: WaitingCaller) -> SagaReply:
         """Return the saga's reply, or this process's own refusal, which the saga only logs."""
-        self._record.is_held_back = False
+        self._row.is_held_back = False
         try:
             await self._await_siblings()
             if self._tool.effect is EffectKind.IRREVERSIBLE:
                 send = partial(self._send_when_admitted, caller)
                 at_most = self._transaction.saga_options.lock_timeout
-                reply = await self._transaction.pivots.send(self._record, send, caller, at_most)
-                if self._record.is_held_back:
+                reply = await self._transaction.pivots.send(self._row, send, caller, at_most)
+                if self._row.is_held_back:
                     await waits.for_choice()
                 return reply
             return await self._send_when_admitted(caller)
@@ -385,10 +385,10 @@ class StepCall:
             if refusal.rule == "pivot":
                 await waits.for_choice()
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
-            self._record.is_held_back = refusal.rule in {"after", "pivot"}
+            self._row.is_held_back = refusal.rule in {"after", "pivot"}
             if refusal.rule == "schema":
                 # The tool's next call then counts as their correction.
-                self._record.fingerprint = ""
+                self._row.fingerprint = ""
             return SagaReply(error=f"{self._tool.name}: {refusal}")
 
     async def _await_siblings(self) -> None:
@@ -397,7 +397,7 @@ class StepCall:
         run = self._outer if self._outer and not self._is_read else self._invocation
         slot = self._task.slots.get(run.run_id)
         # A message's only call has no slot. A repeat of a call that is done has no new effect to put in order.
-        if slot is not None and not self._record.done:
+        if slot is not None and not self._row.done:
             try:
                 await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
             except GraphInterrupt as pause:
@@ -426,9 +426,9 @@ class StepCall:
         """The names of the locks for which the call waits in this process, before it goes to the saga."""
         transaction = self._transaction
         # A repeat of a call that is done only fetches its result.
-        if not self._tool.locks or self._record.done:
+        if not self._tool.locks or self._row.done:
             return ()
-        if any(other.traits.takes_locks for other in transaction.calls.records if other is not self._record):
+        if any(other.traits.takes_locks for other in transaction.calls.rows if other is not self._row):
             # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock table can see.
             return ()
         return self._tool.locks_of(recorded_arguments(self._invocation), transaction.saga_client.start.principal)
@@ -439,7 +439,7 @@ class StepCall:
         ``stalled`` is the part of the saga's ``lock_timeout`` that the call has used up in this process's queues.
         """
         transaction = self._transaction
-        record = self._record
+        row = self._row
         if transaction.is_finished:
             # The run has ended while this call was waiting for its turn.
             raise NoTransaction(self._tool.name)
@@ -447,8 +447,8 @@ class StepCall:
         invocation = self._with_edits()
         args = recorded_arguments(invocation)
         if invocation is not self._invocation:
-            record.record_edit(record.fingerprint)
-            record.record_arguments(without_defaults(self._tool, args), describe_call(self._tool.name, args))
+            row.record_edit(row.fingerprint)
+            row.record_arguments(without_defaults(self._tool, args), describe_call(self._tool.name, args))
         self._check_may_be_made(args)
         request = await self._request(args, caller, stalled=stalled)
 
@@ -481,7 +481,7 @@ class StepCall:
         """The checks of the session's limit, if the call makes spending final. That of the commit would be too late."""
         transaction = self._transaction
         is_after_pivot = any(effect.is_pivot for effect in transaction.calls.effects())
-        makes_spending_final = self._tool.price is not None if is_after_pivot else self._record.is_pivot
+        makes_spending_final = self._tool.price is not None if is_after_pivot else self._row.is_pivot
         # The turns of a served conversation don't overlap.
         if transaction.served or not makes_spending_final:
             return []
@@ -490,7 +490,7 @@ class StepCall:
     def _with_edits(self) -> ToolInvocation:
         """The call with the arguments that a reviewer has put in place of the model's. Raises ``PolicyRefused``."""
         invocation = self._invocation
-        for answer in self._record.approval.answers:
+        for answer in self._row.approval.answers:
             if isinstance(answer.decision, EditDecision):
                 invocation = edited(invocation, answer.decision)
         return invocation
@@ -498,29 +498,29 @@ class StepCall:
     def _check_may_be_made(self, args: JsonObject) -> None:
         """Apply the rules that need the table of calls or the thread, and so run locally. Raises ``PolicyRefused``."""
         transaction = self._transaction
-        record = self._record
+        row = self._row
         # An earlier saga of the thread may have made this very call, and failed to undo it.
         if refusal := transaction.earlier.residual_effects.why_not(self._tool.name, args):
             self._repeats_residual = True
             raise PolicyRefused(REPEAT, refusal)
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
-        record.is_pivot = self._tool.effect is EffectKind.IRREVERSIBLE and not self._tool.outbox
-        if record.done or self._is_read:
+        row.is_pivot = self._tool.effect is EffectKind.IRREVERSIBLE and not self._tool.outbox
+        if row.done or self._is_read:
             # A repeat only gets its earlier result.
             return
         if transaction.run_state.requested_outcome.abort_reason:
             raise PolicyRefused("aborted", "the transaction was aborted: call no more tools")
-        if record.is_pivot:
+        if row.is_pivot:
             self._check_pivot()
-        if earlier := transaction.calls.may_repeat(record, is_strict=transaction.options.is_strict):
+        if earlier := transaction.calls.may_repeat(row, is_strict=transaction.options.is_strict):
             reason = f"no rollback would undo it, and it may repeat {earlier.description}, which is in effect"
             advice = "code that runs again must first repeat its calls, with the same arguments"
             raise PolicyRefused(REPEAT, for_developer(reason, advice))
 
     async def _request(self, args: JsonObject, caller: WaitingCaller, *, stalled: timedelta) -> CallRequest:
         """Build the call's next request, with a person's last answer to its approval, if there is one."""
-        answer = self._record.approval.answers[-1] if self._record.approval.answers else None
+        answer = self._row.approval.answers[-1] if self._row.approval.answers else None
         details = await self._details(args, answer, caller, stalled=stalled)
         return CallRequest(
             id=uuid.uuid4().hex,
@@ -543,9 +543,7 @@ class StepCall:
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served) and await self._is_workers_tool()
         # A fork has left an effect of this tool in place. A person decides whether the call repeats it.
-        may_repeat_residual = transaction.earlier.residual_effects.may_be_repeated_by(
-            self._tool, self._record.fingerprint
-        )
+        may_repeat_residual = transaction.earlier.residual_effects.may_be_repeated_by(self._tool, self._row.fingerprint)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)
@@ -554,7 +552,7 @@ class StepCall:
         context += self._tool.site.recorded
 
         return CallDetails(
-            identity=self._record.identity,
+            identity=self._row.identity,
             tool=describe(self._tool),
             queue=None if runs_on_any_worker else engine.own_queue,
             environment=tuple(engine.environment.items()),
@@ -611,12 +609,12 @@ class StepCall:
 
     def _advice(self) -> str:
         """Tell the model what a correction may change, and what is undone without one."""
-        record = self._record
+        row = self._row
         effects = [effect.description for effect in self._transaction.calls.effects()]
-        had_invalid_arguments = not record.fingerprint or record.has_invalid_id
-        alternatives = None if had_invalid_arguments else record.traits.alternatives
-        refusal_is_harmless = record.may_be_refused or self._is_read
-        if record.is_undecided and (words := self._transaction.replies.words):
+        had_invalid_arguments = not row.fingerprint or row.has_invalid_id
+        alternatives = None if had_invalid_arguments else row.traits.alternatives
+        refusal_is_harmless = row.may_be_refused or self._is_read
+        if row.is_undecided and (words := self._transaction.replies.words):
             return (
                 f"\n\nThe user has said neither yes nor no to this call, and wrote: {words}\n\nRespond to that. If "
                 "they want the call, changed or not, make it again. Don't tell them that it is done before then."
@@ -635,7 +633,7 @@ class StepCall:
         else:
             arguments = "the same arguments"
         undone = f"{', '.join(effects)} and any later call" if effects else "any later call"
-        condition = f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer"
-        if record.rest is RestChoice.OFFERED:
+        condition = f"\n\nUnless a call of {row.tool} with {arguments} succeeds before you answer"
+        if row.rest is RestChoice.OFFERED:
             return f"{condition}, {undone} will stay only if the user agrees. Don't ask them: that is done for you."
         return f"{condition}, {undone} will be undone. In that case, don't tell the user that it is done."

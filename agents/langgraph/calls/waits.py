@@ -17,7 +17,7 @@ from countermand.agents.langgraph.approvals import (
 )
 from countermand.agents.langgraph.calls.task_context import TaskContext
 from countermand.agents.langgraph.table.open_question import left_out
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 from countermand.agents.langgraph.transaction.questions import ask_about_rest, can_ask
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import CallerCancelled, WaitingCaller
@@ -35,10 +35,10 @@ _POLL_BACKOFF = Backoff(0.1, 5, factor=1.5)
 class CallWaits:
     """The waits of one call. Each either returns when the call is to be sent again, or raises ``GraphInterrupt``."""
 
-    def __init__(self, transaction: Transaction, task: TaskContext, record: CallRecord) -> None:
+    def __init__(self, transaction: Transaction, task: TaskContext, row: CallRow) -> None:
         self._transaction = transaction
         self._task = task
-        self._record = record
+        self._row = row
 
     async def for_approval(self, approval: ApprovalRequest, caller: WaitingCaller, *, tells_model: bool) -> None:
         """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox.
@@ -65,7 +65,7 @@ class CallWaits:
         if served:
             # The decision comes from the inbox, and the turn then starts another run.
             raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
-        self._record.await_approval(ApprovalRequestRef.about(approval))
+        self._row.await_approval(ApprovalRequestRef.about(approval))
         raise await self._suspension(interrupt_for(approval))
 
     def _check_may_block(self, approval: ApprovalRequest) -> None:
@@ -89,7 +89,7 @@ class CallWaits:
     async def _for_text_approval(self, approval: ApprovalRequest, *, tells_model: bool) -> None:
         """Ask for a plain yes or no, unless the run's input has replied already."""
         transaction = self._transaction
-        record = self._record
+        row = self._row
         replies = transaction.replies
         tool = transaction.graph_tools.find(approval.tool)
         principal = transaction.saga_client.start.principal
@@ -98,15 +98,15 @@ class CallWaits:
         )
         if replies.approved and replies.approved.asks_same_as(request):
             replies.approved = None
-            record.answer_approval(request, ReviewDecision(type="approve"))
-        elif record.identity in replies.waiting and tells_model and not approval.requester:
+            row.answer_approval(request, ReviewDecision(type="approve"))
+        elif row.identity in replies.waiting and tells_model and not approval.requester:
             # With a ``requester``, this would withdraw the request that another person is reviewing.
-            record.answer_approval(request, ReviewDecision(type="reject"))
-            record.is_undecided = True
+            row.answer_approval(request, ReviewDecision(type="reject"))
+            row.is_undecided = True
         else:
             interrupts = self._as_only_prompt(own)
             if self._prompt(own).interrupt.id == own.id:
-                record.await_approval(request)
+                row.await_approval(request)
             raise await self._suspension(*interrupts)
 
     def _prompt(self, own: Interrupt) -> TextApprovalPrompt:
@@ -130,7 +130,7 @@ class CallWaits:
         transaction = self._transaction
         if not can_ask(transaction) or self._task.resumable_id is None or self._would_repeat_undeclared():
             return
-        if refused := left_out(transaction.calls, transaction.policy, next_tool=self._record.tool):
+        if refused := left_out(transaction.calls, transaction.policy, next_tool=self._row.tool):
             own = await ask_about_rest(transaction, refused, goes_on=True)
             raise await self._suspension(*(self._as_only_prompt(own) if transaction.asks_in_text else (own,)))
 

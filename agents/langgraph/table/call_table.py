@@ -25,7 +25,7 @@ from functools import partial
 from countermand.agents.langgraph.table.refusals import link_to_refusals, unresolved_refusals
 from countermand.agents.langgraph.table.rows import (
     ArgumentDigests,
-    CallRecord,
+    CallRow,
     CallSite,
     CallStatus,
     answered_ids,
@@ -53,7 +53,7 @@ class CallTable:
     """The calls of one transaction. Any thread may use it.
 
     Attributes:
-        records: The calls, in the order in which they were first made.
+        rows: The calls, in the order in which they were first made.
         shifts: The latest argument ``by`` of ``shift``, for each graph and superstep.
         running_graphs: The graphs that have started and not ended.
         running_tasks: The same for tasks.
@@ -62,7 +62,7 @@ class CallTable:
     """
 
     def __init__(self) -> None:
-        self.records: list[CallRecord] = []
+        self.rows: list[CallRow] = []
         self.shifts: dict[str, int] = {}
         self.running_graphs: set[tuple[TaskPosition, str]] = set()
         self.running_tasks: set[TaskPosition] = set()
@@ -77,7 +77,7 @@ class CallTable:
         superstep = (*position[:-1], position[-1]._replace(path=""))
         with self.lock:
             self.running_tasks.add(position)
-            affected = [record for record in self.records if record.position >= superstep or record.stored_in]
+            affected = [row for row in self.rows if row.position >= superstep or row.stored_in]
             if not affected:
                 return
             self.go_back(position[:-1], position[-1].graph, position[-1].step + 1)
@@ -123,9 +123,9 @@ class CallTable:
     def graph_returned(self, parent: TaskPosition, graph: str, *, since: datetime) -> None:
         """Record that a subgraph has reached its end, with the calls that it has made ``since`` its start."""
         with self.lock:
-            for record in self.calls_within(parent, graph):
-                if record.made >= since:
-                    record.returned_to = len(parent)
+            for row in self.calls_within(parent, graph):
+                if row.made >= since:
+                    row.returned_to = len(parent)
 
     def graph_started(self, parent: TaskPosition, graph: str, step: int) -> None:
         """Unclaim the calls of a subgraph that starts again after its end, as with ``durability="exit"``.
@@ -134,11 +134,11 @@ class CallTable:
         """
         with self.lock:
             self.running_graphs.add((parent, graph))
-            for record in self.calls_within(parent, graph):
-                if record.returned_to == len(parent) and is_from_step(record.position, parent, graph, step):
-                    record.returned_to = None
-                    record.unclaim()
-                    record.share_within(parent)
+            for row in self.calls_within(parent, graph):
+                if row.returned_to == len(parent) and is_from_step(row.position, parent, graph, step):
+                    row.returned_to = None
+                    row.unclaim()
+                    row.share_within(parent)
 
     def go_back(self, parent: TaskPosition, graph: str, step: int) -> None:
         """Unclaim the calls from a superstep on. A graph that plans it again may divide its work differently."""
@@ -147,11 +147,11 @@ class CallTable:
             self._unclaim_for_good(is_replanned)
             self.share(is_replanned, parent)
 
-    def result_unread(self, record: CallRecord) -> None:
+    def result_unread(self, row: CallRow) -> None:
         """Unclaim a call whose result nothing in the run has read, although nothing has failed."""
         with self.lock:
-            record.unclaim_for_good()
-            record.was_unread = True
+            row.unclaim_for_good()
+            row.was_unread = True
 
     def share(self, tasks: Tasks, parent: TaskPosition, *, are_replaced: bool = False) -> None:
         """Let any code within ``parent`` take the unclaimed calls of some tasks, which will not run again.
@@ -162,12 +162,12 @@ class CallTable:
         If those tasks ``are_replaced`` by a new start of that code, their refusals no longer count.
         """
         with self.lock:
-            for record in self.records:
-                if record.unclaimed and tasks(record.position):
-                    record.share_within(parent)
-                    record.has_failed &= not are_replaced
+            for row in self.rows:
+                if row.unclaimed and tasks(row.position):
+                    row.share_within(parent)
+                    row.has_failed &= not are_replaced
 
-    def give_back(self, stored: Tasks) -> CallRecord | None:
+    def give_back(self, stored: Tasks) -> CallRow | None:
         """Let some tasks take the calls in their stored results, since the graph is about to use those results.
 
         Returns:
@@ -176,13 +176,13 @@ class CallTable:
         """
         taken_twice = None
         with self.lock:
-            for record in self.records:
-                storing = [*filter(stored, record.stored_in)]
-                if storing and record.unclaimed:
-                    record.take(storing[-1])
-                    self._take_refusals_before(record)
-                elif storing and not stored(record.position):
-                    taken_twice = record
+            for row in self.rows:
+                storing = [*filter(stored, row.stored_in)]
+                if storing and row.unclaimed:
+                    row.take(storing[-1])
+                    self._take_refusals_before(row)
+                elif storing and not stored(row.position):
+                    taken_twice = row
         return taken_twice
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
@@ -201,55 +201,55 @@ class CallTable:
                     return position
                 return (position[0]._replace(step=position[0].step + distance), *position[1:])
 
-            for record in self.records:
-                record.position = moved(record.position)
-                record.stored_in = tuple(map(moved, record.stored_in))
+            for row in self.rows:
+                row.position = moved(row.position)
+                row.stored_in = tuple(map(moved, row.stored_in))
 
     def _unclaim(self, tasks: Tasks, *, has_failed: bool = False) -> None:
         with self.lock:
-            for record in self.records:
-                if tasks(record.position):
-                    record.unclaim(has_failed=has_failed)
+            for row in self.rows:
+                if tasks(row.position):
+                    row.unclaim(has_failed=has_failed)
 
     def _unclaim_for_good(self, tasks: Tasks) -> None:
-        for record in self.records:
-            if tasks(record.position):
-                record.unclaimed = True
-                record.has_failed = False
+        for row in self.rows:
+            if tasks(row.position):
+                row.unclaimed = True
+                row.has_failed = False
         self._forget_stored(tasks)
 
     def _forget_stored(self, tasks: Tasks) -> None:
         with self.lock:
-            for record in self.records:
-                if record.stored_in:
-                    record.stored_in = tuple(task for task in record.stored_in if not tasks(task))
+            for row in self.rows:
+                if row.stored_in:
+                    row.stored_in = tuple(task for task in row.stored_in if not tasks(task))
 
     # How calls are made and taken.
 
-    def enter(self, site: CallSite, tool: str, args: JsonObject | None) -> CallRecord:
+    def enter(self, site: CallSite, tool: str, args: JsonObject | None) -> CallRow:
         """Return the row of a call: an equal one that it takes, or a new one. ``args`` is None if they are invalid."""
         fingerprint = fingerprint_of(args)
 
-        def preference(record: CallRecord) -> tuple[bool, ...]:
+        def preference(row: CallRow) -> tuple[bool, ...]:
             # Trying a refused call again would make a new effect while an equal one is unclaimed.
-            is_tried_again = bool(record.refusal) and not self.is_final(record)
-            is_of_other_task = record.position != site.position
+            is_tried_again = bool(row.refusal) and not self.is_final(row)
+            is_of_other_task = row.position != site.position
             # A shared call is left to the code that can take no other.
-            is_shared = record.shared_within is not None
-            is_of_other_node = without_numbers(record.position) != without_numbers(site.position)
-            return record.has_other_injected(site), is_tried_again, is_of_other_task, is_shared, is_of_other_node
+            is_shared = row.shared_within is not None
+            is_of_other_node = without_numbers(row.position) != without_numbers(site.position)
+            return row.has_other_injected(site), is_tried_again, is_of_other_task, is_shared, is_of_other_node
 
         with self.lock:
             equal = self._calls_of(tool, fingerprint)
-            record = min((each for each in equal if _may_take(each, site)), key=preference, default=None)
-            if record is None:
-                record = self._add(site, tool, args, fingerprint)
+            row = min((each for each in equal if _may_take(each, site)), key=preference, default=None)
+            if row is None:
+                row = self._add(site, tool, args, fingerprint)
             else:
-                record.repeat(site.position, replays_refusal=self.is_final(record))
-            self._take_refusals_before(record)
-            return record
+                row.repeat(site.position, replays_refusal=self.is_final(row))
+            self._take_refusals_before(row)
+            return row
 
-    def _take_refusals_before(self, call: CallRecord) -> None:
+    def _take_refusals_before(self, call: CallRow) -> None:
         """Count the refusals to which a call reacts as known to the graph again.
 
         A refusal that ends a ``@task`` becomes unclaimed with it. A call that reacts shows that its caller has read it.
@@ -258,14 +258,14 @@ class CallTable:
             if refused.identity in call.preceding.refused:
                 refused.take(refused.position)
 
-    def is_final(self, refused: CallRecord) -> bool:
+    def is_final(self, refused: CallRow) -> bool:
         """Whether a repeat gets a call's refusal again, because its code has gone on to another effect.
 
         Say card A is declined, and a node pays with card B. If A paid when that node runs again, both would stay.
         """
         if not refused.refusal or refused.done:
             return False
-        later = self.records[self.records.index(refused) + 1 :]
+        later = self.rows[self.rows.index(refused) + 1 :]
         unclaimed = (each for each in later if each.unclaimed and each.may_have_effect)
         return refused.is_from_earlier_turn or any(
             refused.identity in each.preceding.refused or not are_parallel(refused.branch, each.position)
@@ -273,7 +273,7 @@ class CallTable:
         )
 
     def match_request(
-        self, tool: str, get_args: Callable[[], JsonObject], call_id: str, made_for_it: Callable[[CallRecord], bool]
+        self, tool: str, get_args: Callable[[], JsonObject], call_id: str, made_for_it: Callable[[CallRow], bool]
     ) -> bool:
         """Return whether a model's call was made: a row has its id or its arguments, or was ``made_for_it``.
 
@@ -281,32 +281,32 @@ class CallTable:
         converted only if the id doesn't decide.
         """
         with self.lock:
-            of_tool = [record for record in self.records if record.tool == tool]
-            with_id = [record for record in of_tool if call_id in record.call_ids]
-            if any(record.counts for record in with_id):
+            of_tool = [row for row in self.rows if row.tool == tool]
+            with_id = [row for row in of_tool if call_id in row.call_ids]
+            if any(row.counts for row in with_id):
                 return True
             fingerprint = fingerprint_of(get_args())
-            if any(record.done and record.fingerprint == fingerprint for record in with_id):
+            if any(row.done and row.fingerprint == fingerprint for row in with_id):
                 return True
-            without_id = [record for record in of_tool if not record.call_ids and record.counts]
-            equal = [record for record in without_id if record.fingerprint == fingerprint]
-            record = next(iter(equal or filter(made_for_it, without_id)), None)
-            if record is None:
+            without_id = [row for row in of_tool if not row.call_ids and row.counts]
+            equal = [row for row in without_id if row.fingerprint == fingerprint]
+            row = next(iter(equal or filter(made_for_it, without_id)), None)
+            if row is None:
                 return False
-            record.add_id(call_id)
+            row.add_id(call_id)
             if not equal:
                 self.matched_by_task = (*self.matched_by_task, call_id)
             return True
 
-    def add_blocked(self, position: TaskPosition, tool: str, args: JsonObject, call_id: str) -> CallRecord:
+    def add_blocked(self, position: TaskPosition, tool: str, args: JsonObject, call_id: str) -> CallRow:
         """Return a row for the refusal of a model's call that was not made, as when a limit has answered for it."""
         with self.lock:
             # It has a row if it has asked for an approval before a pause. No retry may take that any more.
-            asked = (each for each in self.records if each.tool == tool and call_id in each.call_ids and not each.done)
-            record = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args, fingerprint_of(args))
-            record.take(position)
-            record.add_id(call_id)
-            return record
+            asked = (each for each in self.rows if each.tool == tool and call_id in each.call_ids and not each.done)
+            row = next(asked, None) or self._add(CallSite(position, by_model=True), tool, args, fingerprint_of(args))
+            row.take(position)
+            row.add_id(call_id)
+            return row
 
     def add_left_over(self, position: TaskPosition, tool: str, args: JsonObject, refusal: str) -> None:
         """Record the refusal of a call from a ``@task`` that still runs although the code which started it has failed.
@@ -314,17 +314,17 @@ class CallTable:
         It counts only if a resumed run uses that ``@task``'s result.
         """
         with self.lock:
-            record = self._add(CallSite(position), tool, args, fingerprint_of(args))
-            record.refuse(refusal)
-            record.unclaim()
+            row = self._add(CallSite(position), tool, args, fingerprint_of(args))
+            row.refuse(refusal)
+            row.unclaim()
 
-    def _add(self, site: CallSite, tool: str, args: JsonObject | None, fingerprint: str) -> CallRecord:
+    def _add(self, site: CallSite, tool: str, args: JsonObject | None, fingerprint: str) -> CallRow:
         # It is not random, so that two processes which resume one checkpoint agree on it.
         identity = digest([repr(site.position), tool, fingerprint])[-24:]
-        taken = {record.identity for record in self.records}
+        taken = {row.identity for row in self.rows}
         while identity in taken:
             identity = digest(identity)[-24:]
-        record = CallRecord(
+        row = CallRow(
             identity=identity,
             position=site.position,
             tool=tool,
@@ -336,22 +336,22 @@ class CallTable:
         skipped = [
             effect.identity for effect in self.unclaimed_effects() if not are_parallel(site.position, effect.branch)
         ]
-        preceding = link_to_refusals(record, site, self.refused_calls())
-        record.preceding = preceding.model_copy(update={"skipped": tuple(skipped)})
-        self.records.append(record)
-        return record
+        preceding = link_to_refusals(row, site, self.refused_calls())
+        row.preceding = preceding.model_copy(update={"skipped": tuple(skipped)})
+        self.rows.append(row)
+        return row
 
     def mark_read(self, messages: Sequence[object], reader: str) -> None:
         """Record that the model of a graph has read the refusals in these messages. A summary may remove them later."""
-        for record in self.refused_calls():
+        for row in self.refused_calls():
             # The refusal of a call that a tool has made reaches the model in that tool's answer.
-            call_ids = record.call_ids or (record.outer_call_id,)
-            if reader not in record.read_by and answered_ids(messages).intersection(call_ids):
-                record.read_by = (*record.read_by, reader)
+            call_ids = row.call_ids or (row.outer_call_id,)
+            if reader not in row.read_by and answered_ids(messages).intersection(call_ids):
+                row.read_by = (*row.read_by, reader)
 
     # Queries.
 
-    def may_repeat(self, call: CallRecord, *, is_strict: bool) -> CallRecord | None:
+    def may_repeat(self, call: CallRow, *, is_strict: bool) -> CallRow | None:
         """An unclaimed effect that a new call may repeat in other words, if no rollback would undo the two.
 
         Say a retried node pays again with a new timestamp. If the run ``is_strict``, the first payment stays unclaimed,
@@ -363,92 +363,92 @@ class CallTable:
         if not is_strict:
             # Such a run may go on after a failed subagent, whose effects nobody takes.
             skipped = [each for each in skipped if each.tool == call.tool and each.position[:1] == call.position[:1]]
-        elif not any(record.is_pivot for record in (call, *self.effects())):
+        elif not any(row.is_pivot for row in (call, *self.effects())):
             return None
         return next(iter(skipped), None)
 
-    def equal_to(self, call: CallRecord) -> list[CallRecord]:
+    def equal_to(self, call: CallRow) -> list[CallRow]:
         """The calls of one saga with the same tool and arguments, including this one."""
         equal = self._calls_of(call.tool, call.fingerprint)
-        return [record for record in equal if record.committed_in == call.committed_in]
+        return [row for row in equal if row.committed_in == call.committed_in]
 
-    def _calls_of(self, tool: str, fingerprint: str) -> list[CallRecord]:
-        return [record for record in self.records if record.fingerprint == fingerprint and record.tool == tool]
+    def _calls_of(self, tool: str, fingerprint: str) -> list[CallRow]:
+        return [row for row in self.rows if row.fingerprint == fingerprint and row.tool == tool]
 
-    def calls_within(self, parent: TaskPosition, graph: str) -> list[CallRecord]:
+    def calls_within(self, parent: TaskPosition, graph: str) -> list[CallRow]:
         """The calls of the graph with this name that the task at ``parent`` runs."""
-        return [record for record in self.records if is_within(record.position, parent, graph)]
+        return [row for row in self.rows if is_within(row.position, parent, graph)]
 
-    def calls_in_superstep(self, position: TaskPosition, call_id: str | None) -> list[CallRecord]:
+    def calls_in_superstep(self, position: TaskPosition, call_id: str | None) -> list[CallRow]:
         """The calls with a model's id in the superstep of the task at ``position``. Inner calls have the outer id."""
         parent = position[:-1]
         task = position[-1]
-        with_id = [record for record in self.records if call_id in record.call_ids]
-        within = [record for record in with_id if is_within(record.position, parent, task.graph)]
-        return [record for record in within if record.position[len(parent)].step == task.step]
+        with_id = [row for row in self.rows if call_id in row.call_ids]
+        within = [row for row in with_id if is_within(row.position, parent, task.graph)]
+        return [row for row in within if row.position[len(parent)].step == task.step]
 
     def is_blocked(self, call_id: str) -> bool:
         """Whether the latest call with a model's id was answered in its tool's place."""
-        return next((record.is_blocked for record in reversed(self.records) if call_id in record.call_ids), False)
+        return next((row.is_blocked for row in reversed(self.rows) if call_id in row.call_ids), False)
 
-    def made_by(self, task: TaskPosition) -> list[CallRecord]:
+    def made_by(self, task: TaskPosition) -> list[CallRow]:
         """The calls of a task's own code."""
-        return [record for record in self.records if record.position == task]
+        return [row for row in self.rows if row.position == task]
 
     def has_running_call(self, task: TaskPosition) -> bool:
         """Whether a call within a task is waiting for its outcome."""
-        return any(record.running and is_below(record.position, task) for record in self.records)
+        return any(row.running and is_below(row.position, task) for row in self.rows)
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""
         equal = self._calls_of(tool, fingerprint_of(args))
-        return any(record.done and not record.is_from_earlier_turn for record in equal)
+        return any(row.done and not row.is_from_earlier_turn for row in equal)
 
-    def effects(self) -> list[CallRecord]:
+    def effects(self) -> list[CallRow]:
         """The calls with an effect for which this run is responsible, without those of earlier sagas that it reuses."""
-        return [record for record in self.records if record.is_own_effect]
+        return [row for row in self.rows if row.is_own_effect]
 
-    def unclaimed_effects(self) -> list[CallRecord]:
+    def unclaimed_effects(self) -> list[CallRow]:
         """The unclaimed effects. The graph knows nothing of them, so its run must not commit."""
         with self.lock:
-            return [record for record in self.records if record.unclaimed and record.is_own_effect]
+            return [row for row in self.rows if row.unclaimed and row.is_own_effect]
 
-    def refused_calls(self) -> list[CallRecord]:
+    def refused_calls(self) -> list[CallRow]:
         """The calls that have ended without an effect, and were not tried again."""
         # Each step asks this, and most rows are done. Their status rules them out faster than a property can.
         no_effect = CallStatus.NO_EFFECT
-        return [record for record in self.records if record.status is no_effect and record.is_refused]
+        return [row for row in self.rows if row.status is no_effect and row.is_refused]
 
-    def refused(self) -> list[CallRecord]:
+    def refused(self) -> list[CallRow]:
         """The refusals that keep a strict saga from committing: neither excused, nor settled by another call.
 
         The first is the one to blame, so those that only follow from another come last.
         """
         with self.lock:
-            refused = [record for record in unresolved_refusals(self.records) if not record.may_be_refused]
-        return sorted(refused, key=lambda record: record.is_held_back)
+            refused = [row for row in unresolved_refusals(self.rows) if not row.may_be_refused]
+        return sorted(refused, key=lambda row: row.is_held_back)
 
     def refusals(self) -> list[str]:
         """The messages of all calls that were refused and not tried again. An interrupted call has no message."""
-        return [record.refusal for record in self.refused_calls() if record.refusal]
+        return [row.refusal for row in self.refused_calls() if row.refusal]
 
     def is_midway(self) -> bool:
         """Whether a call is still running, or a subgraph that has had an effect is, as in a background job."""
-        within_graphs = [record for graph in self.running_graphs.copy() for record in self.calls_within(*graph)]
-        return any(record.running for record in self.records) or any(each.may_have_effect for each in within_graphs)
+        within_graphs = [row for graph in self.running_graphs.copy() for row in self.calls_within(*graph)]
+        return any(row.running for row in self.rows) or any(each.may_have_effect for each in within_graphs)
 
 
-def _may_take(record: CallRecord, site: CallSite) -> bool:
+def _may_take(row: CallRow, site: CallSite) -> bool:
     """Whether a call with the same tool and arguments may have this row."""
-    is_retry_by_middleware = site.only_call and record.position == site.position
+    is_retry_by_middleware = site.only_call and row.position == site.position
     if is_retry_by_middleware:
         return True
     # Two branches that each book a seat want two seats.
-    if not record.unclaimed or are_parallel(site.position, record.branch):
+    if not row.unclaimed or are_parallel(site.position, row.branch):
         return False
-    if record.is_from_earlier_turn and record.position[:1] != site.position[:1]:
+    if row.is_from_earlier_turn and row.position[:1] != site.position[:1]:
         return False
     # An injected argument may name another passenger, or merely be a newer token. In the second case, a new call would
     # double a committed effect, or ask for its approval forever. So ``check_state`` stops such a run.
-    awaits_approval = record.approval.request is not None and not record.done
-    return bool(record.committed_in) or awaits_approval or not record.has_other_injected(site)
+    awaits_approval = row.approval.request is not None and not row.done
+    return bool(row.committed_in) or awaits_approval or not row.has_other_injected(site)

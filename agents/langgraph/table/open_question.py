@@ -18,7 +18,7 @@ from itertools import chain
 
 from countermand.agents.langgraph.approvals import ApprovalAnswer, ApprovalRequestRef, ReviewDecision
 from countermand.agents.langgraph.table.call_table import CallTable
-from countermand.agents.langgraph.table.rows import CallRecord, RestChoice
+from countermand.agents.langgraph.table.rows import CallRow, RestChoice
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.policy.limits import missing_calls
@@ -43,38 +43,38 @@ class OpenQuestion(FrozenModel):
         decision = self.request.decision_among(answers)
         if not isinstance(decision, ReviewDecision):
             return None
-        for record in calls.records:
-            if record.identity not in self.refusals:
+        for row in calls.rows:
+            if row.identity not in self.refusals:
                 continue
             if self.topic is Topic.REST:
-                record.rest = RestChoice.KEEP if decision.type == "approve" else RestChoice.UNDO
+                row.rest = RestChoice.KEEP if decision.type == "approve" else RestChoice.UNDO
             elif decision.type == "reject":
-                record.is_undecided = False
+                row.is_undecided = False
         return decision
 
 
-def undecided_call(calls: CallTable) -> CallRecord | None:
+def undecided_call(calls: CallTable) -> CallRow | None:
     """The call to ask about again, by rule 1."""
     # A call that was only held back is made again together with the one that it has waited for.
-    refused = [record for record in calls.refused() if not record.is_held_back]
-    if all(record.is_undecided or _may_be_left_out(record) for record in refused):
-        return next((record for record in refused if record.is_undecided), None)
+    refused = [row for row in calls.refused() if not row.is_held_back]
+    if all(row.is_undecided or _may_be_left_out(row) for row in refused):
+        return next((row for row in refused if row.is_undecided), None)
     return None
 
 
-def left_out(calls: CallTable, policy: Policy, *, next_tool: str | None = None) -> Sequence[CallRecord]:
+def left_out(calls: CallTable, policy: Policy, *, next_tool: str | None = None) -> Sequence[CallRow]:
     """The refused calls without which the customer may keep the rest, by rule 2; none if there is no such choice.
 
     ``next_tool`` is that of an irreversible call which waits for the answer.
     """
     refused = calls.refused()
     grouped = set(chain.from_iterable(policy.all_or_none))
-    if not all(_may_be_left_out(record) and record.tool not in grouped for record in refused):
+    if not all(_may_be_left_out(row) and row.tool not in grouped for row in refused):
         return ()
     is_incomplete = missing_calls(policy, {effect.tool for effect in calls.effects()}, next_tool)
     return () if is_incomplete else refused
 
 
-def _may_be_left_out(record: CallRecord) -> bool:
+def _may_be_left_out(row: CallRow) -> bool:
     # A call without a refusal has only been interrupted.
-    return bool(record.refusal) and record.rest is RestChoice.OFFERED
+    return bool(row.refusal) and row.rest is RestChoice.OFFERED

@@ -16,7 +16,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from countermand.agents.langgraph.table.rows import CallRecord, CallSite, PrecedingCalls, RestChoice
+from countermand.agents.langgraph.table.rows import CallRow, CallSite, PrecedingCalls, RestChoice
 from countermand.agents.langgraph.task_positions import HANDLER, first_difference, graph_of, node_of
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
 from countermand.saga.model.reports import ReplacedCall
@@ -25,11 +25,11 @@ from countermand.saga.model.reports import ReplacedCall
 class _RefusalMatch(NamedTuple):
     """A refused call, and the call that replaces it, if any does."""
 
-    refused: CallRecord
-    replaced_by: CallRecord | None
+    refused: CallRow
+    replaced_by: CallRow | None
 
 
-def link_to_refusals(call: CallRecord, site: CallSite, refusals: Sequence[CallRecord]) -> PrecedingCalls:
+def link_to_refusals(call: CallRow, site: CallSite, refusals: Sequence[CallRow]) -> PrecedingCalls:
     """Find the refusals to which a new call can be a reaction. If it is the second try of one, that is superseded."""
     of_tool = [other for other in refusals if other.tool == call.tool]
     refused = [other for other in of_tool if not other.has_other_injected(site) and _follows(site, call, other)]
@@ -48,7 +48,7 @@ def link_to_refusals(call: CallRecord, site: CallSite, refusals: Sequence[CallRe
     )
 
 
-def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
+def _follows(site: CallSite, call: CallRow, refused: CallRow) -> bool:
     """Whether a call comes after a refusal, and is not parallel to it."""
     if graph_of(site.position) in refused.read_by and node_of(site.position) == node_of(refused.position):
         # One node runs the agent's whole loop, and has asked its model between the two calls.
@@ -75,7 +75,7 @@ def _follows(site: CallSite, call: CallRecord, refused: CallRecord) -> bool:
     return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)
 
 
-def _is_in_later_child(site: CallSite, refused: CallRecord) -> bool:
+def _is_in_later_child(site: CallSite, refused: CallRow) -> bool:
     """Whether a call is within a ``@task`` or a subgraph that a task around a refusal has started after it."""
     for depth, (rank, started) in enumerate(zip(site.ranks, refused.siblings_started, strict=False), start=1):
         has_same_parent = site.position[:depth] == refused.position[:depth]
@@ -84,19 +84,19 @@ def _is_in_later_child(site: CallSite, refused: CallRecord) -> bool:
     return False
 
 
-def unresolved_refusals(records: Sequence[CallRecord]) -> list[CallRecord]:
+def unresolved_refusals(rows: Sequence[CallRow]) -> list[CallRow]:
     """Return the refused calls that no other call has replaced, and that the customer has not given up."""
-    unmatched = [match.refused for match in _match_refusals(records) if match.replaced_by is None]
-    return [record for record in unmatched if record.rest is not RestChoice.KEEP]
+    unmatched = [match.refused for match in _match_refusals(rows) if match.replaced_by is None]
+    return [row for row in unmatched if row.rest is not RestChoice.KEEP]
 
 
-def replacements_in(records: Sequence[CallRecord]) -> tuple[ReplacedCall, ...]:
+def replacements_in(rows: Sequence[CallRow]) -> tuple[ReplacedCall, ...]:
     """Describe the refused calls that another call has replaced, for the report."""
-    by_identity = {record.identity: record for record in records}
+    by_identity = {row.identity: row for row in rows}
     after_invalid = [
-        _RefusalMatch(by_identity[record.preceding.invalid], record)
-        for record in records
-        if record.done and not record.committed_in and record.preceding.invalid in by_identity
+        _RefusalMatch(by_identity[row.preceding.invalid], row)
+        for row in rows
+        if row.done and not row.committed_in and row.preceding.invalid in by_identity
     ]
     return tuple(
         ReplacedCall(
@@ -106,20 +106,20 @@ def replacements_in(records: Sequence[CallRecord]) -> tuple[ReplacedCall, ...]:
             replaced_by=success.description,
             changed=tuple(sorted(refused.differences(success))),
         )
-        for refused, success in [*after_invalid, *_match_refusals(records)]
+        for refused, success in [*after_invalid, *_match_refusals(rows)]
         if success is not None
     )
 
 
-def _match_refusals(records: Sequence[CallRecord]) -> list[_RefusalMatch]:
+def _match_refusals(rows: Sequence[CallRow]) -> list[_RefusalMatch]:
     """Match each refused call with the most similar call that can replace it."""
     # A call that is still running counts, so that an irreversible alternative is not refused for the very refusal that
     # it would replace.
-    successes = [record for record in records if record.may_have_effect]
-    replaced: dict[str, list[CallRecord]] = {success.identity: [] for success in successes}
+    successes = [row for row in rows if row.may_have_effect]
+    replaced: dict[str, list[CallRow]] = {success.identity: [] for success in successes}
     matches: list[_RefusalMatch] = []
 
-    for refusal in records:
+    for refusal in rows:
         if not refusal.is_refused:
             continue
         candidates = [each for each in successes if _can_replace(each, refusal, replaced[each.identity])]
@@ -130,7 +130,7 @@ def _match_refusals(records: Sequence[CallRecord]) -> list[_RefusalMatch]:
     return matches
 
 
-def _can_replace(success: CallRecord, refusal: CallRecord, already_replaced: Sequence[CallRecord]) -> bool:
+def _can_replace(success: CallRow, refusal: CallRow, already_replaced: Sequence[CallRow]) -> bool:
     """Whether a successful call replaces a refused one, in addition to those that it has replaced."""
     if not refusal.fingerprint:
         # A call with invalid arguments is superseded by the next try.
@@ -147,11 +147,11 @@ def _can_replace(success: CallRecord, refusal: CallRecord, already_replaced: Seq
     return refusal.has_invalid_id or _is_correction(success, refusal)
 
 
-def _is_correction(success: CallRecord, refusal: CallRecord) -> bool:
+def _is_correction(success: CallRow, refusal: CallRow) -> bool:
     if success.traits.alternatives is None:
         return refusal.identity in success.preceding.read_by_model
     return refusal.differences(success) <= success.traits.alternatives
 
 
-def _most_similar(candidates: Sequence[CallRecord], call: CallRecord) -> CallRecord | None:
+def _most_similar(candidates: Sequence[CallRow], call: CallRow) -> CallRow | None:
     return min(candidates, key=lambda candidate: len(call.differences(candidate)), default=None)

@@ -164,7 +164,7 @@ class ApprovalHistory(FrozenModel):
     answers: tuple[AnsweredApproval, ...] = ()
 
 
-class CallRecord(BaseModel):
+class CallRow(BaseModel):
     """One call. Its fields are replaced, and never changed in place, so a shallow comparison detects changes.
 
     Attributes:
@@ -302,7 +302,7 @@ class CallRecord(BaseModel):
         """Whether some messages have this call's result or refusal."""
         return not answered_ids(messages).isdisjoint(self.call_ids)
 
-    def differences(self, other: CallRecord) -> set[str]:
+    def differences(self, other: CallRow) -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
         return self._differences_from(other.digests.values)
 

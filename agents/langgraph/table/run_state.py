@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from countermand.agents.langgraph.table.call_table import CallTable
 from countermand.agents.langgraph.table.open_question import OpenQuestion
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 from countermand.agents.langgraph.table.unfinished_work import UnfinishedWork
 from countermand.agents.langgraph.task_positions import TaskPosition, may_run_again
 from countermand.saga.client.state_sync import ClientStateSync
@@ -93,7 +93,7 @@ class RunState:
         """Whether it has nothing that a resumed run would need."""
         # Even without any call, these keep a resumed task from skipping a child, or from getting another's result.
         knows_of_children = self.unfinished.waits_in_subgraph or self.graphs.misnumbered or self.graphs.requests
-        has_calls = any(not record.is_from_earlier_turn for record in self.calls.records)
+        has_calls = any(not row.is_from_earlier_turn for row in self.calls.rows)
         return not (has_calls or self.unfinished.stops or knows_of_children)
 
     @property
@@ -114,10 +114,10 @@ class RunState:
     def objections(self) -> tuple[object, ...]:
         """A snapshot of all that could prevent a commit, and of which calls have asked questions."""
         with self.calls.lock:
-            refused = [record.identity for record in self.calls.records if record.refusal and record.is_refused]
-            unclaimed = [record.identity for record in self.calls.unclaimed_effects()]
+            refused = [row.identity for row in self.calls.rows if row.refusal and row.is_refused]
+            unclaimed = [row.identity for row in self.calls.unclaimed_effects()]
             unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
-            answers = [(record.identity, record.answers) for record in self.calls.records if record.answers]
+            answers = [(row.identity, row.answers) for row in self.calls.rows if row.answers]
             return (
                 refused,
                 unclaimed,
@@ -133,7 +133,7 @@ class RunState:
         """Restore the state of a saga whose run continues."""
         state = progress.client_state
         self._load_graphs(state)
-        self.calls.records += _rows_in(state, progress.done)
+        self.calls.rows += _rows_in(state, progress.done)
         self.requested_outcome = RequestedOutcome.model_validate(state.get(DECISION, {}))
         self.undeclared.update(cast("list[str]", state.get(UNDECLARED, [])))
         self.unfinished.load(state.get(_UNFINISHED, {}))
@@ -147,23 +147,23 @@ class RunState:
         self.graphs.paused = []
         self.graphs.finishes = ""
         self.graphs.replays = True
-        for record in _rows_in(progress.client_state, progress.done):
+        for row in _rows_in(progress.client_state, progress.done):
             # A row may say "done" although its saga has committed without it, as after a cancellation.
-            has_result = record.identity in progress.done or (record.committed_in and record.done)
-            if has_result or (record.refusal and not record.done):
-                self.calls.records.append(record.settled_by(saga_id))
+            has_result = row.identity in progress.done or (row.committed_in and row.done)
+            if has_result or (row.refusal and not row.done):
+                self.calls.rows.append(row.settled_by(saga_id))
 
     def offer(self, progress: ResumeState, saga_id: str) -> None:
         """Add the effects of a saga that another branch of the thread has committed, so that equal calls take them."""
-        for record in self._new(self.of(progress).calls.effects()):
+        for row in self._new(self.of(progress).calls.effects()):
             offered = {"unclaimed": True, "stored_in": (), "shared_within": 0}
-            self.calls.records.append(record.settled_by(saga_id).model_copy(update=offered))
+            self.calls.rows.append(row.settled_by(saga_id).model_copy(update=offered))
 
     def add_calls_of_other_run(self, progress: ResumeState) -> None:
         """Add the calls that a run from the same checkpoint has made meanwhile. This run has to make them too."""
         with self.calls.lock:
-            for record in self._new(_rows_in(progress.client_state, progress.done)):
-                self.calls.records.append(record.model_copy(update={"unclaimed": True}))
+            for row in self._new(_rows_in(progress.client_state, progress.done)):
+                self.calls.rows.append(row.model_copy(update={"unclaimed": True}))
 
     def load_earlier_turns(self, dumped: JsonObject) -> None:
         """Add what ``dump_for_next_turn`` has returned. What this state has from its own saga is newer."""
@@ -171,15 +171,15 @@ class RunState:
         self.calls.shifts = earlier.shifts | self.calls.shifts
         self.graphs.misnumbered = earlier.misnumbered | self.graphs.misnumbered
         self.graphs.requests = earlier.requests | self.graphs.requests
-        self.calls.records += self._new(_rows_in(dumped, done=()))
+        self.calls.rows += self._new(_rows_in(dumped, done=()))
 
     def _load_graphs(self, state: JsonObject) -> None:
         self.graphs = GraphRuns.model_validate(state.get(_RUNS, {}))
         self.calls.shifts = self.graphs.shifts
 
-    def _new(self, records: list[CallRecord]) -> list[CallRecord]:
-        known = {record.identity for record in self.calls.records}
-        return [record for record in records if record.identity not in known]
+    def _new(self, rows: list[CallRow]) -> list[CallRow]:
+        known = {row.identity for row in self.calls.rows}
+        return [row for row in rows if row.identity not in known]
 
     # Writing.
 
@@ -187,10 +187,10 @@ class RunState:
         """Serialize the calls that some paused tasks may repeat after their saga has committed."""
         self.graphs.shifts = self.calls.shifts
         state: JsonObject = {_RUNS: self.graphs.model_dump(mode="json", include={"shifts", "misnumbered", "requests"})}
-        for record in self.calls.records:
-            has_outcome = (record.done and not record.unclaimed) or (record.refusal and record.counts)
-            if has_outcome and any(may_run_again(record.position, task) for task in paused):
-                state[record.identity] = record.settled_by(saga_id).dump() | {"is_from_earlier_turn": True}
+        for row in self.calls.rows:
+            has_outcome = (row.done and not row.unclaimed) or (row.refusal and row.counts)
+            if has_outcome and any(may_run_again(row.position, task) for task in paused):
+                state[row.identity] = row.settled_by(saga_id).dump() | {"is_from_earlier_turn": True}
         return state
 
     @contextmanager
@@ -225,18 +225,18 @@ class RunState:
 
     def _dump_changed_rows(self) -> JsonObject:
         # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
-        rows = {row.identity: row for row in self.calls.records}
+        rows = {row.identity: row for row in self.calls.rows}
         changed = [row for identity, row in rows.items() if self._dumped_rows.get(identity) != vars(row)]
         self._dumped_rows.update({row.identity: vars(row).copy() for row in changed})
         return {row.identity: row.dump() for row in changed}
 
 
-def _rows_in(state: JsonObject, done: Collection[str]) -> list[CallRecord]:
+def _rows_in(state: JsonObject, done: Collection[str]) -> list[CallRow]:
     """The stored rows. Each was sent with its call's request, so only the saga knows which calls are ``done``."""
-    records = [CallRecord.model_validate(value) for key, value in state.items() if key not in _NOT_ROWS]
-    for record in records:
+    rows = [CallRow.model_validate(value) for key, value in state.items() if key not in _NOT_ROWS]
+    for row in rows:
         # A node that runs again after a rename must find the call under the tool's current name.
-        record.tool = name_index.current_name(record.tool)
-        if record.identity in done:
-            record.expect_effect()
-    return records
+        row.tool = name_index.current_name(row.tool)
+        if row.identity in done:
+            row.expect_effect()
+    return rows

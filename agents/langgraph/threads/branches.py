@@ -308,7 +308,7 @@ class ForkHandler:
             if saga_id == last_with_effects.id:
                 transaction.run_state.offer(progress, saga_id)
             else:
-                self.calls.update((record.tool, record.fingerprint) for record in RunState.of(progress).calls.effects())
+                self.calls.update((row.tool, row.fingerprint) for row in RunState.of(progress).calls.effects())
 
     @property
     def _spans_runs(self) -> bool:
@@ -329,7 +329,7 @@ class ForkHandler:
             # Only the saga's history could tell, and Temporal has deleted that.
             return "some"
         effects = RunState.of(progress).calls.effects()
-        later = [record for record in effects if record.made > known_until]
+        later = [row for row in effects if row.made > known_until]
         if len(later) == len(effects):
             return "all"
         return "some" if later else "none"

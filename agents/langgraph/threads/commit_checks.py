@@ -84,9 +84,9 @@ async def _report_with_reused_steps(transaction: Transaction) -> SagaReport:
     remote = transaction.saga_client
     calls = transaction.calls
     report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
-    report = report.model_copy(update={"replacements": replacements_in(calls.records)})
+    report = report.model_copy(update={"replacements": replacements_in(calls.rows)})
 
-    reused = [record.committed_in for record in calls.records if record.committed_in and not record.unclaimed]
+    reused = [row.committed_in for row in calls.rows if row.committed_in and not row.unclaimed]
     for saga_id in dict.fromkeys(reused):
         earlier = await read_saga(await transaction.engine.client(), saga_id)
         report = report.model_copy(update={"steps": (*earlier.as_report().steps, *report.steps)})

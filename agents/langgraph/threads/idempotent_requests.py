@@ -154,7 +154,7 @@ class RequestDeduplicator:
         head = replace(self._thread, checkpoint_id=None)
         origin = await head.origin(caller)
         if origin is None or origin.saga_ref.saga != saga_id:
-            if not run_state.calls.records and not run_state.graphs.resumed_by:
+            if not run_state.calls.rows and not run_state.graphs.resumed_by:
                 # It has died before its first checkpoint, so this run does the same from the start.
                 return ""
             return (

@@ -23,7 +23,7 @@ from itertools import takewhile
 from langgraph.types import StateSnapshot
 
 from countermand.agents.langgraph.calls.waits import is_for_pending
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import (
     REMEMBERED,
@@ -170,7 +170,7 @@ async def resume(transaction: Transaction, origin: StartingCheckpoint) -> Checkp
     saga_ref = origin.saga_ref
     # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
     # is so for an answer which is regenerated with a new idempotency key.
-    if transaction.saga_client.started and (transaction.calls.records or not await is_over(transaction, saga_ref)):
+    if transaction.saga_client.started and (transaction.calls.rows or not await is_over(transaction, saga_ref)):
         raise CountermandError(
             "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
             "run before the block's first effect, in a block without an idempotency_key"
@@ -290,10 +290,9 @@ def _has_dropped_calls(progress: ResumeState, ended: TransactionResult) -> bool:
     """Whether a stopped saga has dropped a queued call. The graph takes that call for made, and would not repeat it."""
     if ended.report.state is SagaState.COMMITTED:
         return False
-    queued = [record for record in RunState.of(progress).calls.records if record.traits.uses_outbox]
+    queued = [row for row in RunState.of(progress).calls.rows if row.traits.uses_outbox]
     return any(
-        not (record.identity in progress.done or record.committed_in or (record.refusal and not record.done))
-        for record in queued
+        not (row.identity in progress.done or row.committed_in or (row.refusal and not row.done)) for row in queued
     )
 
 
@@ -302,11 +301,11 @@ def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
     # A checkpoint also holds the results of the next superstep's finished tasks.
     last_known_step = origin.step + 1 + origin.edits
 
-    def is_later(record: CallRecord) -> bool:
-        if not record.position:
+    def is_later(row: CallRow) -> bool:
+        if not row.position:
             # A block has made this call outside the graph, so no run would make it again.
             return False
-        outermost = record.position[0]
+        outermost = row.position[0]
         return outermost.graph == origin.saga_ref.run and outermost.step > last_known_step
 
-    return all(map(is_later, RunState.of(progress).calls.records))
+    return all(map(is_later, RunState.of(progress).calls.rows))

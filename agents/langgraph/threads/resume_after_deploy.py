@@ -26,7 +26,7 @@ from langgraph.types import Send
 
 from countermand.agents.langgraph.graph_tools import GraphTools
 from countermand.agents.langgraph.internals import writes_of
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.threads.thread import GraphThread
 from countermand.agents.langgraph.tool_arguments import changed_parameters
@@ -59,7 +59,7 @@ async def check_release(
 
 def check_tools(run_state: RunState, tools: GraphTools) -> None:
     """Raise ``IncompatibleRelease`` if this code lacks a tool of an open saga, or has changed its parameters."""
-    counted = [call for call in run_state.calls.records if call.depends_on_release]
+    counted = [call for call in run_state.calls.rows if call.depends_on_release]
     begun = [call for call in counted if call.done or call.approval.request is not None]
     called = [call.tool for call in begun]
     for name in (*called, *run_state.unfinished.asked_tools):
@@ -111,14 +111,14 @@ def _renamed(value: Any, new_names: Mapping[str, str]) -> Any:  # noqa: ANN401 -
 
 def ask_for_changed_tools(residuals: ResidualEffects, run_state: RunState, tools: GraphTools) -> None:
     """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
-    for call in run_state.calls.records:
+    for call in run_state.calls.rows:
         is_earlier_effect = call.committed_in and call.depends_on_release
         if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call, tools)):
             residuals.tools.add(call.tool)
     residuals.has_unknown_tool = not all(map(tools.is_known, residuals.tools))
 
 
-def _changed_parameters(call: CallRecord, tools: GraphTools) -> list[str]:
+def _changed_parameters(call: CallRow, tools: GraphTools) -> list[str]:
     """Name the parameters of a call's tool that have changed since the call was made."""
     own_tool = None if call.traits.is_shadowed else tools.find(call.tool)
     if own_tool and (changed := changed_parameters(call.traits.parameters, own_tool)):

@@ -478,7 +478,7 @@ class SagaResolver:
         question, words, _ = self.answers
         command = cast("Command[Any]", self.input)
         if question is None:
-            waiting = [record.identity for record in transaction.calls.refused_calls() if not record.refusal]
+            waiting = [row.identity for row in transaction.calls.refused_calls() if not row.refusal]
             transaction.replies.words = words
             transaction.replies.waiting = frozenset(waiting)
         elif last_question.TASK_ID in origin.listed and not (command.update or command.goto):

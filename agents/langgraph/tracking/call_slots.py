@@ -67,7 +67,7 @@ class CallSlots:
                 sibling.status = ParallelCallStatus.SUCCEEDED
         if answer is not None:
             # A denial need not have the status "error". An effect without a row was answered in its tool's place.
-            was_made = any(call["id"] in record.call_ids and record.done for record in self._calls.records)
+            was_made = any(call["id"] in row.call_ids and row.done for row in self._calls.rows)
             has_failed = answer.status == "error" or (sibling.has_effect and not was_made)
             sibling.status = ParallelCallStatus.FAILED if has_failed else ParallelCallStatus.SUCCEEDED
         return sibling

@@ -33,7 +33,7 @@ from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.internals import STRUCTURED_RESPONSE, is_for_unknown_tool
-from countermand.agents.langgraph.table.rows import CallRecord, answered_ids, fingerprint_of
+from countermand.agents.langgraph.table.rows import CallRow, answered_ids, fingerprint_of
 from countermand.agents.langgraph.table.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.task_positions import (
     TaskPosition,
@@ -183,7 +183,7 @@ class CompletionTracker:
                 for effect in effects:
                     effect.take(effect.position)
 
-    def _effects_of(self, graph: TrackedGraphRun) -> list[CallRecord]:
+    def _effects_of(self, graph: TrackedGraphRun) -> list[CallRow]:
         return [effect for effect in self._calls.effects() if is_within(effect.position, graph.parent, graph.name)]
 
     def _match_answers(self, messages: Iterable[object], task: TaskPosition) -> None:
@@ -197,20 +197,20 @@ class CompletionTracker:
         """Whether a model's call was made. With other arguments, only a later call ``within`` a task counts."""
         call = requested.call
 
-        def is_made_for_it(record: CallRecord) -> bool:
-            is_later_call = within is not None and is_below(record.position, within) and record.made >= requested.seen
-            return is_later_call and not self._is_closer_to_other(record, requested)
+        def is_made_for_it(row: CallRow) -> bool:
+            is_later_call = within is not None and is_below(row.position, within) and row.made >= requested.seen
+            return is_later_call and not self._is_closer_to_other(row, requested)
 
         tool = name_index.current_name(call["name"])
         get_args = partial(self._arguments, call, requested.graph)
         return self._calls.match_request(tool, get_args, call["id"] or "", is_made_for_it)
 
-    def _is_closer_to_other(self, record: CallRecord, requested: _RequestedToolCall) -> bool:
+    def _is_closer_to_other(self, row: CallRow, requested: _RequestedToolCall) -> bool:
         """Whether a row without an id resembles another call of its tool more, which has no row yet."""
-        distance = record.distance_to(self._arguments(requested.call, requested.graph))
-        with_row = {call_id for each in self._calls.records if each.counts for call_id in each.call_ids}
+        distance = row.distance_to(self._arguments(requested.call, requested.graph))
+        with_row = {call_id for each in self._calls.rows if each.counts for call_id in each.call_ids}
         return any(
-            record.distance_to(self._arguments(other.call, other.graph)) < distance
+            row.distance_to(self._arguments(other.call, other.graph)) < distance
             for (name, call_id), other in self._open.copy().items()
             if name == requested.call["name"] and other.graph is requested.graph and call_id not in with_row
         )
@@ -260,17 +260,17 @@ class CompletionTracker:
 
     def _retry_unknown(self, call: ToolCall, graph: TrackedGraphRun) -> None:
         """Let a model's call take the place of one of an unknown tool. If it fails too, that is its own refusal."""
-        for record in self._calls.refused_calls():
-            is_in_graph = is_within(record.position, graph.parent, graph.name)
-            if is_in_graph and record.is_renamed_by(to_jsonable_python(call["args"], fallback=str)):
-                record.superseded = True
+        for row in self._calls.refused_calls():
+            is_in_graph = is_within(row.position, graph.parent, graph.name)
+            if is_in_graph and row.is_renamed_by(to_jsonable_python(call["args"], fallback=str)):
+                row.superseded = True
                 return
 
     def model_failed(self, agent_node: AgentNode, error: BaseException) -> None:
         """Record a failed model call. A middleware or the node may turn the error into a normal message."""
         self._unfinished.take_up(agent_node.agent, agent_node.position)
         # Before the first write, nothing is half done, and the graph's own handling of the error stands.
-        if any(record.may_have_effect for record in self._calls.records):
+        if any(row.may_have_effect for row in self._calls.rows):
             self.stop(agent_node, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
 
     def node_returned(self, agent_node: AgentNode, output: object) -> None:
@@ -329,8 +329,8 @@ class CompletionTracker:
 
     def _record_edit(self, edited: _RequestedToolCall) -> None:
         """Let a call that a reviewer has edited replace its original, in case the model asks for that again."""
-        for record in self._records_of(edited):
-            record.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
+        for row in self._rows_of(edited):
+            row.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
 
     def record_reviewers_tool(self, name: str, call_id: str) -> None:
         """Record if a reviewer's tool has answered a call. No message shows that if a handoff drops the answer."""
@@ -338,10 +338,10 @@ class CompletionTracker:
             return
         for original in self._open.copy().values():
             if original.call["id"] == call_id and original.agent_node is None:
-                for record in self._records_of(original):
-                    record.original_tool = original.call["name"]
+                for row in self._rows_of(original):
+                    row.original_tool = original.call["name"]
 
-    def _records_of(self, requested: _RequestedToolCall) -> list[CallRecord]:
+    def _rows_of(self, requested: _RequestedToolCall) -> list[CallRow]:
         """The calls that were made under a call's id, in the current superstep of its graph."""
         graph = requested.graph
         calls = self._calls.calls_within(graph.parent, graph.name)
@@ -378,11 +378,9 @@ class CompletionTracker:
                 answered = self._as_answered(call, answer)
                 if is_of_this_saga and (answered == call or self._has_effect(answered, graph)):
                     # The previous superstep has written the answer.
-                    record = self._refuse_unless_made(
-                        _RequestedToolCall(answered, graph), step - 1, f"{answer.text:.200}"
-                    )
-                    if record and is_for_unknown_tool(answer):
-                        record.record_unknown_tool(self._arguments(call, graph))
+                    row = self._refuse_unless_made(_RequestedToolCall(answered, graph), step - 1, f"{answer.text:.200}")
+                    if row and is_for_unknown_tool(answer):
+                        row.record_unknown_tool(self._arguments(call, graph))
                 self._close(key)
             else:
                 self._record_tool_result(answer)
@@ -410,10 +408,10 @@ class CompletionTracker:
         The model has not read that refusal, so its response may confirm the call.
         """
         unread = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
-        for record in self._calls.calls_within(graph.parent, graph.name):
-            is_optional = self._tools.optional_of(record.tool, in_subgraph=bool(graph.parent)) is True
-            if record.is_refused and record.is_answered_in(unread) and not is_optional:
-                blamed = next(iter(self._calls.refused()), record) if record.is_held_back else record
+        for row in self._calls.calls_within(graph.parent, graph.name):
+            is_optional = self._tools.optional_of(row.tool, in_subgraph=bool(graph.parent)) is True
+            if row.is_refused and row.is_answered_in(unread) and not is_optional:
+                blamed = next(iter(self._calls.refused()), row) if row.is_held_back else row
                 self._transaction.fail(self._transaction.own_refusal(blamed.refusal))
 
     def graph_ended(self, graph: TrackedGraphRun, *, failed: bool) -> None:
@@ -451,8 +449,8 @@ class CompletionTracker:
 
     def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
         """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""
-        unanswered = [record for record in self._calls.refused_calls() if not record.refusal]
-        if any(record.position in paused for record in unanswered):
+        unanswered = [row for row in self._calls.refused_calls() if not row.refusal]
+        if any(row.position in paused for row in unanswered):
             return True
         for requested in self._open.copy().values():
             response = requested.graph.last_response
@@ -463,8 +461,8 @@ class CompletionTracker:
 
     def has_calls_in_superstep(self, graph: TrackedGraphRun) -> bool:
         """Whether a graph's current superstep has called a declared tool, or has yet to start a model's call."""
-        records = self._calls.calls_within(graph.parent, graph.name)
-        if any(record.position[len(graph.parent)].step == graph.step for record in records):
+        rows = self._calls.calls_within(graph.parent, graph.name)
+        if any(row.position[len(graph.parent)].step == graph.step for row in rows):
             return True
         requested = self._open.copy().values()
         return any(each.progress == "asked" and is_below(each.graph.parent, graph.parent) for each in requested)
@@ -473,7 +471,7 @@ class CompletionTracker:
         # Code that makes the call with the model's arguments need not add an answer to the messages.
         call = requested.call
         # The row of a reviewer's tool stands for the call, whether it has a result or a refusal.
-        edited = [each for each in self._calls.records if each.original_tool == call["name"]]
+        edited = [each for each in self._calls.rows if each.original_tool == call["name"]]
         if any(call["id"] in each.call_ids and (each.counts or each.done) for each in edited):
             return False
         has_succeeded = self._calls.has_succeeded(call["name"], self._arguments(call, requested.graph))
@@ -505,15 +503,15 @@ class CompletionTracker:
         """Unclaim a successful call that its node answers with an error, as when a middleware fails after the tool."""
         if answer.status != "error":
             return
-        for record in self._calls.calls_in_superstep(agent_node.position, answer.tool_call_id):
-            if record.has_result and not record.superseded and record.position == agent_node.position:
-                self._calls.result_unread(record)
+        for row in self._calls.calls_in_superstep(agent_node.position, answer.tool_call_id):
+            if row.has_result and not row.superseded and row.position == agent_node.position:
+                self._calls.result_unread(row)
 
     def _check_not_denied(self, agent_node: AgentNode, answer: ToolMessage) -> None:
         """Fail the run if a node that passes on no ids has made a call which the thread had answered before."""
         if not self._calls.is_blocked(answer.tool_call_id):
             return
-        denied = [each for each in self._calls.records if answer.tool_call_id in each.call_ids][-1]
+        denied = [each for each in self._calls.rows if answer.tool_call_id in each.call_ids][-1]
         for made in self._calls.equal_to(denied):
             if made.done and not made.call_ids and is_below(made.position, agent_node.position):
                 self._transaction.fail(self._transaction.own_refusal(denied.refusal))
@@ -558,7 +556,7 @@ class CompletionTracker:
 
     def _refuse_unless_made(
         self, asked: _RequestedToolCall, step: int, why: str, within: TaskPosition | None = None
-    ) -> CallRecord | None:
+    ) -> CallRow | None:
         """Record a refusal for a call that no task has made. ``within`` is as in ``_was_made``."""
         call, graph = asked.call, asked.graph
         requested = self._open.get((call["name"], call["id"]))
@@ -570,11 +568,11 @@ class CompletionTracker:
             return None
         tool = name_index.current_name(call["name"])
         args = self._arguments(call, graph)
-        record = self._calls.add_blocked(graph.position_at(step), tool, args, call["id"] or "")
-        record.description = describe_call(tool, args)
-        record.declare(self._tools.optional_of(tool, in_subgraph=bool(graph.parent)), excused=graph.may_continue)
-        record.refuse(masked(f"{call['name']}: {why}"))
-        return record
+        row = self._calls.add_blocked(graph.position_at(step), tool, args, call["id"] or "")
+        row.description = describe_call(tool, args)
+        row.declare(self._tools.optional_of(tool, in_subgraph=bool(graph.parent)), excused=graph.may_continue)
+        row.refuse(masked(f"{call['name']}: {why}"))
+        return row
 
     def _close(self, key: _CallKey) -> None:
         self._open.pop(key, None)

@@ -175,13 +175,13 @@ class HandoffGuard:
         # A node that gets a result and then builds a command passes on what it wants to. A tool's command can't.
         has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
         depth = len(graph.parent)
-        for record in self._calls.calls_within(graph.parent, graph.name):
-            if record.superseded or not (record.done or record.refusal):
+        for row in self._calls.calls_within(graph.parent, graph.name):
+            if row.superseded or not (row.done or row.refusal):
                 continue
-            is_unread = record.position[depth].step == graph.step and passed_on.isdisjoint(record.call_ids)
-            is_senders_call = any(is_below(record.position, each.agent_node.position) for each in senders)
+            is_unread = row.position[depth].step == graph.step and passed_on.isdisjoint(row.call_ids)
+            is_senders_call = any(is_below(row.position, each.agent_node.position) for each in senders)
             if is_unread and (has_dropped_siblings or not is_senders_call):
-                self._calls.result_unread(record)
+                self._calls.result_unread(row)
 
 
 def is_handoff_back(message: ToolMessage) -> bool:

@@ -345,7 +345,7 @@ class TaskTracker(GraphCallbackHandler):
         if agent_node:
             self.completion.model_responded(agent_node, response)
 
-        has_calls_or_stops = self._calls.records or self._unfinished.stops
+        has_calls_or_stops = self._calls.rows or self._unfinished.stops
         if has_calls_or_stops and not self._transaction.saga_client.started:
             # A pause would start the saga, to keep those for the resumed run. The saga needs its principal then, which
             # can be read only now, within a task.

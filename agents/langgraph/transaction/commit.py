@@ -23,7 +23,7 @@ from dataclasses import replace
 
 from countermand.agents.langgraph.table.call_table import CallTable
 from countermand.agents.langgraph.table.refusals import replacements_in, unresolved_refusals
-from countermand.agents.langgraph.table.rows import CallRecord, RestChoice
+from countermand.agents.langgraph.table.rows import CallRow, RestChoice
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.keyed_requests import OriginalRequestOutcome
 from countermand.agents.langgraph.transaction.rollback_notices import texts_of
@@ -141,7 +141,7 @@ async def _end_saga(
     """Commit the saga, or stop it for a ``cause``. Returns its report; None if the run ends as one without a saga."""
     saga_client = transaction.saga_client
     run_state = transaction.run_state
-    has_nothing_to_report = not (run_state.calls.records or run_state.requested_outcome.failed_check)
+    has_nothing_to_report = not (run_state.calls.rows or run_state.requested_outcome.failed_check)
 
     # An idempotency key starts the saga before any call. If the run then fails without having made a call, its caller
     # gets what it would have got without a key: no report.
@@ -183,7 +183,7 @@ async def _send_end(
         if transaction.run_state.has_unsent_undeclared or (cause and _needs_state_after_failure(transaction)):
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
-            calls = transaction.calls.records
+            calls = transaction.calls.rows
             ending = saga_client.end(cause, transaction.request.answer_with(calls), decisions, replacements_in(calls))
             await transaction.progress.show_during(ending, caller, is_delayed=lambda: cause is not None)
     except CountermandError as problem:
@@ -199,7 +199,7 @@ def _needs_state_after_failure(transaction: Transaction) -> bool:
 
     If its effects stay, after a pivot or by the ``rollback`` option, a later run may resume it from that state.
     """
-    has_pivot = any(record.is_pivot for record in transaction.calls.records)
+    has_pivot = any(row.is_pivot for row in transaction.calls.rows)
     return has_pivot or not transaction.options.is_strict
 
 
@@ -227,7 +227,7 @@ async def _describe_outcome(
 
 def _log_missing_calls(calls: CallTable, saga_id: str) -> None:
     """Warn of the refusals with which a saga has committed. Nothing is missing if another call has replaced one."""
-    for call in unresolved_refusals(calls.records):
+    for call in unresolved_refusals(calls.rows):
         if call.refusal:
             logger.warning(
                 "saga %s committed without a call that was refused: %s. If a request needs all its calls, use "
@@ -306,7 +306,7 @@ def find_incomplete_work(transaction: Transaction) -> RollbackCause | None:
 def _advice_on_unclaimed_effects(run_state: RunState) -> str:
     """Suggest ``may_end_early`` if an agent has left the unclaimed effects: it has stopped early, and run again."""
     for stop in run_state.unfinished.continued:
-        if any(stop.is_in_graph_of(record.position) for record in run_state.calls.unclaimed_effects()):
+        if any(stop.is_in_graph_of(row.position) for row in run_state.calls.unclaimed_effects()):
             return f"{stop.reason}; {stop.advice}"
     return ""
 
@@ -335,7 +335,7 @@ def _why_refused(transaction: Transaction) -> RollbackCause | None:
     return _cause_by_effects(calls, CauseKind.REFUSED, message, _advice_on_refusal(calls, first))
 
 
-def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
+def _advice_on_refusal(calls: CallTable, refused: CallRow) -> str:
     """Suggest the declaration with which the run would have committed although this call was refused.
 
     Say plain code was refused ``book(hotel="Ritz")``, and ``book(hotel="Plaza")`` then succeeded. The advice is to
@@ -355,11 +355,11 @@ def _advice_on_refusal(calls: CallTable, refused: CallRecord) -> str:
         'pass rollback="on_error"'
     )
     # These are the tool's successful calls that were made after the refusal.
-    reactions = [record for record in calls.effects() if refused.identity in record.preceding.refused]
+    reactions = [row for row in calls.effects() if refused.identity in row.preceding.refused]
     had_valid_arguments = bool(refused.fingerprint)
     if not (reactions and had_valid_arguments):
         return if_independent
-    fewest_differences = min((refused.differences(record) for record in reactions), key=len)
+    fewest_differences = min((refused.differences(row) for row in reactions), key=len)
     names = sorted(fewest_differences)
     return f"if a later call of {refused.tool} may replace it, declare alternatives={names}; {if_independent}"
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
 
-from countermand.agents.langgraph.table.rows import CallRecord, RefusalForm
+from countermand.agents.langgraph.table.rows import CallRow, RefusalForm
 from countermand.agents.langgraph.table.run_state import RunState
 from countermand.agents.langgraph.transaction.earlier_sagas import is_call
 from countermand.saga.client.engine import ClientEngine
@@ -145,7 +145,7 @@ class KeyedRequest:
         """Record the run's output, which the commit stores."""
         self.answer = answer
 
-    def answer_with(self, calls: Sequence[CallRecord]) -> JsonObject:
+    def answer_with(self, calls: Sequence[CallRow]) -> JsonObject:
         """What the commit stores. A repeat runs a block's code again, which must get the same refusals."""
         refusals = {
             call.identity: RecordedRefusal(message=call.refusal, form=call.refusal_form)

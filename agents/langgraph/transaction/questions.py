@@ -10,7 +10,7 @@ from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.approvals import ApprovalAnswer, ApprovalRequestRef, as_text, review_interrupt
 from countermand.agents.langgraph.table.open_question import OpenQuestion, Topic, left_out, undecided_call
-from countermand.agents.langgraph.table.rows import CallRecord
+from countermand.agents.langgraph.table.rows import CallRow
 from countermand.agents.langgraph.transaction.commit import find_incomplete_work
 from countermand.agents.langgraph.transaction.rollback_notices import calls_of
 from countermand.agents.langgraph.transaction.transaction import Transaction
@@ -31,19 +31,19 @@ def can_ask(transaction: Transaction) -> bool:
     return has_customer and transaction.options.is_strict and not (is_lost or run_state.unfinished.stops)
 
 
-async def ask_about_rest(transaction: Transaction, refused: Sequence[CallRecord], *, goes_on: bool) -> Interrupt:
+async def ask_about_rest(transaction: Transaction, refused: Sequence[CallRow], *, goes_on: bool) -> Interrupt:
     """Ask whether to keep the saga's effects without some calls. If the run ``goes_on``, a yes allows further ones."""
     saga_id = transaction.saga_client.id
     choice = await _choice(transaction, refused[0], goes_on=goes_on)
     written = await in_own_words(choice, texts_in(transaction.options.notice).get("keep"), choice.english, saga_id)
 
-    identities = tuple(record.identity for record in refused)
+    identities = tuple(row.identity for row in refused)
     effects = [effect.identity for effect in transaction.calls.effects()]
     about = ApprovalRequestRef(id=f"{saga_id}:{KEEP_THE_REST}", digest=digest([[*identities], [*effects]]))
     interrupt, request = as_text(written, about)
     transaction.run_state.graphs.question = OpenQuestion(topic=Topic.REST, request=request, refusals=identities)
     if recorder := transaction.recorder:
-        recorder.on_question(request, KEEP_THE_REST, {"without": [record.tool for record in refused]})
+        recorder.on_question(request, KEEP_THE_REST, {"without": [row.tool for row in refused]})
     if transaction.asks_in_text:
         return interrupt
 
@@ -54,7 +54,7 @@ async def ask_about_rest(transaction: Transaction, refused: Sequence[CallRecord]
     return review_interrupt(request, KEEP_THE_REST, shown, request.text, allowed=["approve", "reject"])
 
 
-async def _choice(transaction: Transaction, refused: CallRecord, *, goes_on: bool) -> CustomerChoice:
+async def _choice(transaction: Transaction, refused: CallRow, *, goes_on: bool) -> CustomerChoice:
     """Describe the saga in the words of the notice that it would get if its finished calls were kept."""
     saga = transaction.saga_client
     so_far = await saga.status() if saga.started else SagaReport(id=saga.id, state=SagaState.OPEN)
@@ -78,7 +78,7 @@ async def ask_at_end(transaction: Transaction, *, takes_words: bool) -> Interrup
     return None
 
 
-def _ask_again(transaction: Transaction, undecided: CallRecord, request: ApprovalRequestRef) -> Interrupt:
+def _ask_again(transaction: Transaction, undecided: CallRow, request: ApprovalRequestRef) -> Interrupt:
     """Repeat the question of a text approval, whose call the model has not made again."""
     question = OpenQuestion(topic=Topic.APPROVAL, request=request, refusals=(undecided.identity,))
     transaction.run_state.graphs.question = question
@@ -105,18 +105,18 @@ async def take_answers(transaction: Transaction, answers: Mapping[str, ApprovalA
     """Give a run's answers to the calls that have asked, and to the saga's open question."""
     if not answers:
         return TakenAnswers()
-    records = transaction.calls.records
+    rows = transaction.calls.rows
     question = transaction.run_state.graphs.question
     if question and question.request.interrupt_id in answers:
         taken = _take_for_question(transaction, question, answers)
     else:
-        requests = [record.approval.request for record in records if record.approval.request]
+        requests = [row.approval.request for row in rows if row.approval.request]
         answered = [request for request in requests if request.interrupt_id in answers]
         # Only a text can decide nothing, and a run asks one such question at a time.
         undecided = next((request for request in answered if request.decision_among(answers) is None), None)
         taken = TakenAnswers(words=undecided.words_among(answers), decide_nothing=True) if undecided else TakenAnswers()
-    for record in records:
-        record.take_decision(answers)
+    for row in rows:
+        row.take_decision(answers)
     # A no must outlast a crash that comes before its call is sent again.
     await transaction.save()
     return taken
