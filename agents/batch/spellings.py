@@ -19,13 +19,18 @@ _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct",
 THOUSANDS_OR_THOUSANDTHS = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
 
 _NUMBER = re.compile(r"[+-]?\d{1,28}([.,]\d{1,28})?")
+_BOOLEAN = re.compile(r"(?ai:true|false)")
 _LOCAL_DATE = re.compile(r"^(\d\d?)[./-](\d\d?)[./-](\d{4}|\d\d)\b")
 _WORDED_DATE = re.compile(
-    rf"(?ai)^(?:(\d\d?)[ .-]{{1,2}})?({'|'.join(_MONTHS)})[a-z]{{0,6}}[ .-]{{1,2}}(?:(\d\d?),? )?(\d{{4}}|\d\d)\b"
+    rf"^(?ai:(?:(\d\d?)[ .-]{{1,2}})?({'|'.join(_MONTHS)})[a-z]{{0,6}}[ .-]{{1,2}}(?:(\d\d?),? )?(\d{{4}}|\d\d)\b)"
 )
-_TIME = re.compile(r"(^| )(\d\d?):(\d\d)(:\d\d)?$")
-_MAY_CHANGE = re.compile(rf"(?is)[\s\d+-]|{'|'.join(_MONTHS)}|true|false|.*+(?:(?<=\s)|(?<=:\d\d))")
-"""Matches at least the cells that have a space around them, or that one of the patterns above changes."""
+_TIME = re.compile(r"^(|(?s:.*) )(\d\d?):(\d\d)(:\d\d)?$")
+_PADDED = re.compile(r"\s|(?s:.*+)(?<=\s)")
+
+_MAY_CHANGE = re.compile(
+    "|".join(each.pattern for each in (_NUMBER, _BOOLEAN, _LOCAL_DATE, _WORDED_DATE, _TIME, _PADDED))
+)
+"""Most cells fit none of the patterns, and one match shows that."""
 
 _WORD = re.compile(r"\d+(?:[.,]\d+)?|\w+")
 
@@ -59,7 +64,7 @@ def with_other_dates(sheet: Sheet) -> list[Sheet]:
 def _plain(cell: str) -> str:
     if _NUMBER.fullmatch(cell):
         return f"{Decimal(cell.replace(',', '.')).normalize():f}"
-    if cell.lower() in {"true", "false"}:
+    if _BOOLEAN.fullmatch(cell):
         return cell.lower()
     # The order of day and month stays, or the file of 1 February would pass for that of 2 January.
     cell = _with_local_date("{first}/{second}/{year}", cell)
