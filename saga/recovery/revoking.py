@@ -30,7 +30,13 @@ _CHECK_EVERY_SECONDS = 2.0
 
 
 class NotRevocable(CountermandError):
-    """Nothing was done: the saga did not commit, has nothing to undo or a conflict, or needs a second person."""
+    """Nothing was done: the saga did not commit, has nothing to undo or a conflict, or needs a second person.
+
+    Attributes:
+        for_customer: If the saga has a conflict or can't be checked now, why it stays, and what to do; otherwise empty.
+    """
+
+    for_customer = ""
 
 
 async def revoke_as(

@@ -74,12 +74,6 @@ _ADVICE_IF_LEFT_WHOLE = {
 }
 
 
-class LeftWhole(NotRevocable):
-    """A saga has a conflict, or can't be checked now. ``for_customer`` says why, and what to do."""
-
-    for_customer = ""
-
-
 async def revoke(
     client: Client,
     saga_id: str,
@@ -185,7 +179,7 @@ async def _check_for_conflicts(client: Client, record: ClosedSaga, actor: str) -
     [preview], began = await _preview_once(client, [record], actor)
     if advice := _ADVICE_IF_LEFT_WHOLE.get(preview.prospect):
         steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
-        error = LeftWhole(for_developer(f"nothing of {record.id} was undone: {steps}", advice))
+        error = NotRevocable(for_developer(f"nothing of {record.id} was undone: {steps}", advice))
         error.for_customer = preview.why_left_whole
         raise error
     return absent_steps(preview, began)

@@ -33,7 +33,7 @@ from countermand.saga.records.search import step_summary
 from countermand.saga.recovery.revoking import NotRevocable, revocable, revocation
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.send import after_first_round
-from countermand.saga.revocation.client import LeftWhole, revoke
+from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
@@ -132,10 +132,8 @@ async def _revoke(call: StepContext, args: RevokeTransaction) -> RevokeTransacti
             reason="cancelled by the user",
             scope=call.principal,
         )
-    except LeftWhole as error:
-        raise ToolRefused(error.for_customer) from error
     except NotRevocable as error:
-        raise ToolRefused(str(error)) from error
+        raise ToolRefused(error.for_customer or str(error)) from error
     return _revoked(report)
 
 
