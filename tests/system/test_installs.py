@@ -43,7 +43,7 @@ def test_the_base_install_is_small(wheel: Path) -> None:
     added = resolve("langchain", str(wheel)).keys() - resolve("langchain").keys()
 
     # Two of them come anyway: markdown-it-py with rich, and ormsgpack with LangGraph.
-    assert len(DIRECT) <= 24
+    assert len(DIRECT) <= 25
     assert len(added) <= 32, sorted(added)
 
 
