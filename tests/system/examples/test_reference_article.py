@@ -88,7 +88,7 @@ async def test_when_dns_is_declined_the_server_is_terminated_then_the_payment_re
     assert result == {
         "status": "rolled_back",
         "order_id": ORDER,
-        "error": "register_domain: dns.register: declined",
+        "error": "register_domain: The provider has declined it",
         "compensations_executed": 2,
     }
     assert (await world.operations())[-2:] == ["cloud.terminate_cluster", "payments.refund"]
