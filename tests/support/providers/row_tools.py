@@ -9,6 +9,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorators import compensable
+from countermand.tools.results import has_returned
 
 
 class Keep(FrozenModel):
@@ -60,6 +61,7 @@ async def find_rows(_call: Call) -> ProbeResult[Kept]:
 @compensable(
     undo=drop_rows,
     undo_by="fenced_key",
+    success=has_returned,
     probe=find_rows,
     probe_by="key",
     idempotent=True,
