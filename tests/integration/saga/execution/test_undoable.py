@@ -263,15 +263,16 @@ def test_an_undo_without_a_result_needs_a_probe_to_ask_about() -> None:
 
 
 @pytest.mark.parametrize(
-    ("undo_by", "has_probe", "ending"),
+    ("undo_by", "has_probe", "lag", "ending"),
     [
-        ("values", False, ("compensated", 0)),
-        ("values", True, ("needs_attention", 1)),
-        ("id", False, ("compensated", 0)),
+        # Its undo is believed once the lag is over, so it has to come earlier on a slow machine too.
+        ("values", False, timedelta(seconds=8), ("compensated", 0)),
+        ("values", True, SOON, ("needs_attention", 1)),
+        ("id", False, SOON, ("compensated", 0)),
     ],
 )
 async def test_an_undo_that_has_found_nothing_is_not_believed(
-    sagas: Countermand, undo_by: Any, ending: tuple[str, int], *, has_probe: bool
+    sagas: Countermand, undo_by: Any, lag: timedelta, ending: tuple[str, int], *, has_probe: bool
 ) -> None:
     """The item shows just after the undo has missed it. What a probe by values finds may be the customer's next one."""
     cart: list[str] = []
@@ -287,7 +288,7 @@ async def test_an_undo_that_has_found_nothing_is_not_believed(
         undo=remove,
         undo_by=undo_by,
         probe=(lambda _: bool(cart)) if has_probe else None,
-        visible_within=SOON,
+        visible_within=lag,
         refusals=(),
     )
     def add(what: str) -> str:
