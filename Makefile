@@ -137,7 +137,7 @@ REAL_TEST = $(BIN)/python $(TEST) --real-temporal
 FIRST_PART = $(addprefix tests/integration/,options agents programs)
 SECOND_PART = tests/integration/saga
 
-test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (two hours)
+test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (three hours)
 	$(REAL_TEST) $(FIRST_PART)
 	$(REAL_TEST) $(SECOND_PART)
 	$(REAL_TEST) $(addprefix --ignore ,$(FIRST_PART) $(SECOND_PART)) tests/integration tests/unit

@@ -44,6 +44,7 @@ def test_a_batch_undoes_the_rest(sagas: Countermand, tmp_path: Path) -> None:
     served = sagas.serve(sagas.wrap(shop.graph("book:table", "drop:17")), name="restaurant")
     (tmp_path / "lines.csv").write_text("text\ngo\n")
 
-    sagas.run_batch(tmp_path / "lines.csv", graph=served)
+    # Another test may have run the same line on this Temporal server.
+    sagas.run_batch(tmp_path / "lines.csv", graph=served, again=True)
 
     assert (shop.made, shop.booked) == (["table"], [])
