@@ -21,7 +21,7 @@ jobs:
     container:
       image: python:3.14-bookworm
       options: --init --privileged
-    timeout-minutes: 210
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
         with:
